@@ -1,7 +1,5 @@
 """Sphinx: `tox run -e docs`. The pages are plain Markdown, so the sidebar is derived from the front page."""
 
-from __future__ import annotations
-
 import re
 import shutil
 

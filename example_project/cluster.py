@@ -8,8 +8,6 @@ With --asgi each node runs uvicorn instead of gunicorn.
 If LiteFS cannot run here, one node runs on plain SQLite. At the end all processes, mounts and directories are removed.
 """
 
-from __future__ import annotations
-
 import argparse
 import ctypes
 import os

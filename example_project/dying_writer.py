@@ -1,7 +1,5 @@
 """Posts a message, and is killed in the middle of its commit. `scenario.py` runs this in `manage.py shell`."""
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import os

@@ -1,7 +1,5 @@
 """The example's nodes: those of litefs_local, with the example's own settings, and with more faults."""
 
-from __future__ import annotations
-
 import secrets
 import signal
 import sys

@@ -1,7 +1,5 @@
 """The steps of `cluster.py --check`: use the site on all nodes, kill a writer, then change the primary in four ways."""
 
-from __future__ import annotations
-
 import os
 import re
 import secrets
@@ -155,7 +153,7 @@ class Scenario:
             with self.step("stop every node cleanly"):
                 for node in [*self.replicas, self.primary]:
                     node.stop()
-        except (Mismatch, NodeError):
+        except Mismatch, NodeError:
             return False
         return True
 

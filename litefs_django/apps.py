@@ -1,7 +1,5 @@
 """The app's configuration, which registers the checks and installs what forwarding needs at Django's start."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Django's database cache, with counters and locks that are correct on several nodes."""
 
-from __future__ import annotations
-
 import base64
 import pickle
 from collections.abc import Iterable, Iterator

@@ -4,8 +4,6 @@ For an ENGINE that it does not know, django-dbbackup would use fixtures, and a r
 backup names its connector, so the path of the class must not change.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from tempfile import TemporaryDirectory

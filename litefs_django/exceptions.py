@@ -1,7 +1,5 @@
 """Exceptions of the database backend."""
 
-from __future__ import annotations
-
 from django.db.utils import DEFAULT_DB_ALIAS, OperationalError
 
 from litefs_django.conf.settings import Node

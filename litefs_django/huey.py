@@ -6,8 +6,6 @@ or a failover has interrupted. It sets the timestamp to _INTERRUPTED, and a work
 only a task that has `retries`.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

@@ -1,7 +1,5 @@
 """The model behind the page "LiteFS cluster" in Django's admin."""
 
-from __future__ import annotations
-
 from django.db import models
 
 

@@ -3,8 +3,6 @@
 The `sender` is always None. Each signal has the argument `node`, the NodeStatus of this node.
 """
 
-from __future__ import annotations
-
 from django.dispatch import Signal
 
 # This node has become the primary and can write.

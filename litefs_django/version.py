@@ -1,7 +1,5 @@
 """The version of this package."""
 
-from __future__ import annotations
-
 import os
 
 # The build writes this file. importlib.metadata is slow to import, and may describe another copy of the package.

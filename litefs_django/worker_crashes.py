@@ -3,8 +3,6 @@
 The results of failed tasks store the paths of both exceptions, and sites import them from here. So they cannot move.
 """
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import os

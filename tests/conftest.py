@@ -1,7 +1,5 @@
 """The real LiteFS for the tests, and the check that they leave nothing behind."""
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

@@ -4,8 +4,6 @@
 Python's standard library.
 """
 
-from __future__ import annotations
-
 import argparse
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Admin of the message board."""
 
-from __future__ import annotations
-
 from django.contrib import admin
 
 from board.models import Message

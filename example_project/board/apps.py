@@ -1,7 +1,5 @@
 """App configuration of the message board."""
 
-from __future__ import annotations
-
 from django.apps import AppConfig
 
 

@@ -1,7 +1,5 @@
 """Forms of the message board."""
 
-from __future__ import annotations
-
 from django import forms
 
 from board.models import Message

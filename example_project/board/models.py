@@ -1,7 +1,5 @@
 """Messages of the board."""
 
-from __future__ import annotations
-
 from pathlib import PurePosixPath
 from typing import Any
 

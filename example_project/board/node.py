@@ -1,7 +1,5 @@
 """Template context for the footer, which shows the node that served the page."""
 
-from __future__ import annotations
-
 from django.conf import settings
 from django.http import HttpRequest
 

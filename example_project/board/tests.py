@@ -1,7 +1,5 @@
 """Tests of the message board: `python manage.py test`. They use an in-memory database and do not need LiteFS."""
 
-from __future__ import annotations
-
 from django.contrib.auth.models import User
 from django.core.files.base import ContentFile
 from django.core.files.uploadedfile import SimpleUploadedFile

@@ -1,7 +1,5 @@
 """Limit of uploaded files."""
 
-from __future__ import annotations
-
 from django.core.exceptions import ValidationError
 from django.core.files.base import File
 from django.template.defaultfilters import filesizeformat

@@ -1,7 +1,5 @@
 """Views of the message board."""
 
-from __future__ import annotations
-
 from django.contrib.auth import login
 from django.contrib.auth.decorators import login_required
 from django.contrib.auth.forms import UserCreationForm

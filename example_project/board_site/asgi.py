@@ -1,7 +1,5 @@
 """ASGI application: `uvicorn board_site.asgi:application`."""
 
-from __future__ import annotations
-
 import os
 
 from django.core.asgi import get_asgi_application

@@ -16,8 +16,6 @@ Optional everywhere: DATABASE_NAME (default: db.sqlite3), and LITEFS_FORWARDING_
 request waits for a primary (default: 20).
 """
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

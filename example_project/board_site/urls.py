@@ -1,7 +1,5 @@
 """URLs of the site."""
 
-from __future__ import annotations
-
 from django.contrib import admin
 from django.contrib.auth.views import LoginView, LogoutView
 from django.urls import path

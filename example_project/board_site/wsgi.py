@@ -1,7 +1,5 @@
 """WSGI application: `gunicorn board_site.wsgi`."""
 
-from __future__ import annotations
-
 import os
 
 from django.core.wsgi import get_wsgi_application

@@ -1,7 +1,5 @@
 """The state of the nodes, and the actions of the page's buttons."""
 
-from __future__ import annotations
-
 import json
 import os
 import threading
@@ -72,7 +70,7 @@ class NodeView:
         try:
             with urllib.request.urlopen(f"{self.node.url}/tally/", query.encode(), timeout=TIMEOUT) as response:
                 report = json.load(response)
-        except (OSError, HTTPException, ValueError):
+        except OSError, HTTPException, ValueError:
             return None
         # The primary responds if LiteFS is down on this node.
         return {**report, "expected": totals.acknowledged} if report["node"] == self.node.name else None

@@ -1,7 +1,5 @@
 """HTTP server of the page. Only this machine can connect, and other web pages in the browser cannot use it."""
 
-from __future__ import annotations
-
 import json
 import sys
 from functools import partial

@@ -1,7 +1,5 @@
 """The site's settings, with the app that stores the numbers of the demonstration."""
 
-from __future__ import annotations
-
 from board_site import settings
 from board_site.settings import *  # noqa: F403
 

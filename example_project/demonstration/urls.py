@@ -1,7 +1,5 @@
 """URLs of the site and of the tally."""
 
-from __future__ import annotations
-
 from django.urls import path
 
 from board_site import urls

@@ -1,7 +1,5 @@
 """Clients that write numbers one after the other, and count the results."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import deque
@@ -178,7 +176,7 @@ def write(node: Node, tally: Tally) -> float:
         try:
             connection.request("PUT", f"/tally/{number}/")
             status = connection.getresponse().status
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             pass  # the number may have been saved
         return tally.end(number, status)
     finally:

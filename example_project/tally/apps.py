@@ -1,7 +1,5 @@
 """App configuration of the tally."""
 
-from __future__ import annotations
-
 from django.apps import AppConfig
 
 

@@ -1,7 +1,5 @@
 """Numbers that the demonstration writes."""
 
-from __future__ import annotations
-
 from django.db import models
 
 

@@ -1,7 +1,5 @@
 """Store numbers through any node, and count them on this node."""
 
-from __future__ import annotations
-
 from django.db.models import Count, Q
 from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.views.decorators.csrf import csrf_exempt

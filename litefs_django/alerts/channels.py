@@ -1,7 +1,5 @@
 """Sends a message with Django's mail or with Apprise."""
 
-from __future__ import annotations
-
 import logging
 import re
 import warnings

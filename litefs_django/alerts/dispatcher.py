@@ -1,7 +1,5 @@
 """Decides which node sends the ledger's news and the heartbeat, and when it retries. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 from typing import Any

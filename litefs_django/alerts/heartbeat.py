@@ -1,7 +1,5 @@
 """The request to HEARTBEAT_URL."""
 
-from __future__ import annotations
-
 import re
 import ssl
 from http.client import HTTPException

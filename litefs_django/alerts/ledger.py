@@ -1,7 +1,5 @@
 """The record of pending and sent alerts. Nodes merge their copies, and each stores its own."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The text of an alert. `manage.py litefs_alerts` adds the site's name."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Sends one message to all channels at once, for litefs_alerts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import as_completed
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The durations of alerts, in seconds. docs/howto/alerts.md states them."""
 
-from __future__ import annotations
-
 INTERVAL = 15.0  # between two checks
 IDLE_INTERVAL = 30.0  # between two checks while there is no problem and nothing to send
 REPORT_TIMEOUT = 120.0  # until a problem is reported; with two checks and the delivery, under 3 minutes

@@ -1,7 +1,5 @@
 """Decides when a problem has lasted, needs a reminder, or has ended, and writes that into the ledger. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import replace
 

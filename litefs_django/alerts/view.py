@@ -1,7 +1,5 @@
 """The problems that one node sees, with the circumstances that matter for alerts. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 

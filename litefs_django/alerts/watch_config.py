@@ -1,7 +1,5 @@
 """The configuration of alerts that `manage.py litefs_run` passes to the supervisor."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path

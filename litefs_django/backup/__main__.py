@@ -1,7 +1,5 @@
 """`python -m litefs_django.backup CONFIG_FILE` runs the backup process of one node."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

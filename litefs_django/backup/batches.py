@@ -1,7 +1,5 @@
 """Reads LiteFS's transactions in batches: one file of level 0 for each second with writes."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """A backup in object storage, with only those requests that all services have: no conditional writes, and no copies."""
 
-from __future__ import annotations
-
 import logging
 import os
 import re
@@ -12,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from http import HTTPStatus
 from itertools import batched, chain
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qs, unquote, urlsplit
 
 import obstore
@@ -26,7 +24,6 @@ from litefs_django.conf.validators import redacted
 if TYPE_CHECKING:
     from obstore.store import ObjectStore
 
-T = TypeVar("T")
 
 logger = logging.getLogger("litefs_django.backup")
 
@@ -119,7 +116,7 @@ class Bucket:
         client = self._client(end - start)
         return bytes(self._repeating(lambda: obstore.get_range(client, path, start=start, end=end), path))
 
-    def _repeating(self, request: Callable[[], T], path: str | None = None) -> T:
+    def _repeating[T](self, request: Callable[[], T], path: str | None = None) -> T:
         """Return the result of a request, which runs again after temporary errors. `path` is the file that it reads."""
         began = time.monotonic()
         pause = 0.0

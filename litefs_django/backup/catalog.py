@@ -1,21 +1,16 @@
 """The histories in the backup of one database, and the files of each (DESIGN.md, "Histories")."""
 
-from __future__ import annotations
-
 import logging
 from bisect import bisect
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import TypeVar
 
 from litefs_django.backup.errors import DamagedBackup, LateFile
 from litefs_django.backup.litestream_format import SECOND, StoredHeader
 from litefs_django.backup.records import End, HistoryStart, Takeover, read_manifest, read_starts
 from litefs_django.backup.store import LOST, MAX_TRANSACTIONS, MERGED, SNAPSHOTS, BackupStore, StoredFile
-
-T = TypeVar("T")
 
 logger = logging.getLogger("litefs_django.backup")
 
@@ -65,7 +60,7 @@ class Catalog:
         self._headers: dict[StoredFile, StoredHeader] = {}
         self._listed: dict[str, StoredFile] = {}  # by path, because an error names only that (see `watch`)
 
-    def avoiding_damage(self, work: Callable[[], T]) -> T:
+    def avoiding_damage[T](self, work: Callable[[], T]) -> T:
         """Call `work` until it finds no further damaged file."""
         while True:
             try:

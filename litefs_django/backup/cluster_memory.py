@@ -1,7 +1,5 @@
 """Cluster state that the backup process keeps only in memory, so that a disk image does not contain it."""
 
-from __future__ import annotations
-
 import hashlib
 from contextlib import suppress
 from dataclasses import dataclass, field

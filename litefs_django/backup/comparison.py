@@ -1,7 +1,5 @@
 """Compares the newest history of a backup with this node's transactions."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import Enum, auto
 

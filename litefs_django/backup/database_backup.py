@@ -1,7 +1,5 @@
 """Stores the new transactions of one database, once a second. maintenance.py does everything that can take long."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """The durations of a backup's problems, which no restart resets (DESIGN.md, "Delays"). Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

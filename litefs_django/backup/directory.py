@@ -1,7 +1,5 @@
 """A backup in a directory."""
 
-from __future__ import annotations
-
 import os
 import stat
 import time

@@ -1,7 +1,5 @@
 """Searches a site's backup for its added databases (DESIGN.md, "Added databases")."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 from urllib.parse import quote, unquote

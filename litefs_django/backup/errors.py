@@ -1,7 +1,5 @@
 """Errors of the backup."""
 
-from __future__ import annotations
-
 from litefs_django.system.errors import LiteFSError
 
 IS_MOUNTED = "Is the disk mounted?"

@@ -1,7 +1,5 @@
 """Keeps the backup of one database up to date while this node is the primary."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

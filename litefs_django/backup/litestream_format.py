@@ -10,8 +10,6 @@ The last 20 bytes of the header, which Litestream ignores as well, contain the o
 of the header: a restore reads only the header of most files.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Snapshots, merges, deletion and tests of one database's backup. Transactions never wait for them."""
 
-from __future__ import annotations
-
 import logging
 import math
 import time

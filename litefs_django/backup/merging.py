@@ -1,7 +1,5 @@
 """Merges the files of a backup. This reads each file of level 0 soon after its upload, and so finds damage early."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

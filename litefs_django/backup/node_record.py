@@ -1,7 +1,5 @@
 """This node's own files about the backup of one database, in DATA_PATH."""
 
-from __future__ import annotations
-
 import json
 import threading
 from contextlib import suppress

@@ -8,8 +8,6 @@ Its files have zeros in the last 20 bytes of the header, as Litestream's own hav
 to history 0. The manifest of format 3 lacks only `site`. Any other missing field has the default of its dataclass.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 from urllib.parse import unquote, urlsplit

@@ -1,7 +1,5 @@
 """The moments, gaps and size of each history in one database's backup."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial

@@ -1,7 +1,5 @@
 """The right to write a backup. The lease allows only one primary; the manifest shows if another node has taken over."""
 
-from __future__ import annotations
-
 import logging
 import math
 import threading

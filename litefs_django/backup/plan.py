@@ -1,7 +1,5 @@
 """Chooses the files for a moment, and proves that they give that moment (DESIGN.md, rule 1)."""
 
-from __future__ import annotations
-
 import time as clock
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

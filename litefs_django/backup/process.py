@@ -1,7 +1,5 @@
 """The backup process of one node. While the node is the primary, it stores the transactions of all databases."""
 
-from __future__ import annotations
-
 import logging
 import os
 import resource

@@ -1,7 +1,5 @@
 """Configuration of the backup process, which the supervisor passes in a file."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

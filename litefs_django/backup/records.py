@@ -1,7 +1,5 @@
 """The small JSON files in a backup: the owner's manifest, the start of each history, and a refused node's request."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
@@ -149,7 +147,7 @@ def _start_path(history: int) -> str:
 def read_takeover_request(store: BackupStore) -> TakeoverRequest | None:
     try:
         return from_json(TakeoverRequest, store.read_json(_TAKEOVER_REQUEST))
-    except (DamagedBackup, TypeError):
+    except DamagedBackup, TypeError:
         return None
 
 

@@ -1,7 +1,5 @@
 """Restores a database from its backup. `litestream restore` does the same, from the same files."""
 
-from __future__ import annotations
-
 import logging
 import math
 import os

@@ -5,8 +5,6 @@ running site would write beside the real owner. After a restart of all nodes, th
 decision, too: `answer_takeover_request` (DESIGN.md, "All nodes restart").
 """
 
-from __future__ import annotations
-
 import math
 import time
 from contextlib import suppress

@@ -4,8 +4,6 @@ LiteFS's GET /export returns a consistent copy, but not its position, and does n
 checksum shows both: it must be that of the database after a transaction.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The file in which a node's backup process reports the state of each database's backup."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

@@ -1,7 +1,5 @@
 """The operations that a backup needs from its storage. Paths are relative to the backup of one database."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple, Protocol
 

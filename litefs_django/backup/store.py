@@ -1,7 +1,5 @@
 """The files in the backup of one database, as Litestream arranges them (DESIGN.md, "Files")."""
 
-from __future__ import annotations
-
 import json
 import re
 import zlib
@@ -11,7 +9,7 @@ from dataclasses import replace
 from functools import partial
 from itertools import batched
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from urllib.parse import quote, urlsplit, urlunsplit
 
 from litefs_django.backup.bucket import Bucket
@@ -22,9 +20,6 @@ from litefs_django.backup.old_formats import complete_header
 from litefs_django.backup.storage import Storage
 from litefs_django.litefs.transaction_files import HEADER, Page
 from litefs_django.system.threads import run_in_thread
-
-F = TypeVar("F")
-T = TypeVar("T")
 
 SNAPSHOTS = 9
 MERGED = (1, 2, 3)
@@ -175,7 +170,7 @@ class BackupStore:
         self.storage.write(path, [content], len(content))
 
 
-def in_parallel(work: Callable[[F], T], files: Sequence[F]) -> Iterator[T]:
+def in_parallel[F, T](work: Callable[[F], T], files: Sequence[F]) -> Iterator[T]:
     """Yield the result for each file, in order. One request after the other cannot keep up with a slow storage."""
     for group in batched(files, _READERS, strict=False):
         for running in [run_in_thread(partial(work, file)) for file in group]:

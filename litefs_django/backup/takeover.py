@@ -1,7 +1,5 @@
 """Hands the backup over from the former owner to a new primary, and chooses its history (DESIGN.md, "Histories")."""
 
-from __future__ import annotations
-
 import logging
 import time
 from contextlib import suppress
@@ -47,7 +45,7 @@ class Successor:
         """
         try:
             return self._take_over(primary_since)
-        except (Refused, Waiting):
+        except Refused, Waiting:
             raise
         except BackupError:
             # The owner may not have reached the storage either, so its silence proves nothing.

@@ -4,8 +4,6 @@ Importing this package registers them with Django. Checks of the machine are reg
 tests and other commands also run on machines without LiteFS.
 """
 
-from __future__ import annotations
-
 from litefs_django.checks import (  # noqa: F401  # registers the checks
     alerts,
     caches_sessions_uploads,

@@ -1,7 +1,5 @@
 """Checks for alerts that would not arrive. They need --deploy, because Apprise is slow to import."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from django.core.checks import CheckMessage, Warning

@@ -1,11 +1,9 @@
 """The decorators that register a check, and the conditions under which checks run."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable
 from functools import update_wrapper, wraps
-from typing import Any, TypeVar
+from typing import Any
 
 from django.core.checks import CheckMessage, Error, register
 
@@ -16,13 +14,10 @@ from litefs_django.conf.settings import LiteFSSettings
 from litefs_django.system.errors import SettingProblem, SettingsError
 from litefs_django.system.mount_table import is_mounted
 
-T = TypeVar("T")
-Warnings = TypeVar("Warnings", bound=Callable[[], Iterable[CheckMessage]])
-
 TAG = "litefs"
 
 
-def check(
+def check[T](
     subject: str, given: Callable[[], T | None], *, deploy: bool = False, linux_only: bool = False
 ) -> Callable[[Callable[[T], Iterable[CheckMessage]]], Callable[..., list[CheckMessage]]]:
     """Register a function that gets the result of `given` and yields messages. It is skipped if that result is false.
@@ -45,7 +40,9 @@ def check(
     return decorate
 
 
-def also_check(subject: str, given: Callable[[], object], *, deploy: bool = False) -> Callable[[Warnings], Warnings]:
+def also_check[Warnings: Callable[[], Iterable[CheckMessage]]](
+    subject: str, given: Callable[[], object], *, deploy: bool = False
+) -> Callable[[Warnings], Warnings]:
     """Like `check`, but leave the function unchanged: a deploy and `litefs_check --site` call it without LiteFS."""
 
     def decorate(function: Warnings) -> Warnings:

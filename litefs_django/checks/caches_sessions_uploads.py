@@ -3,8 +3,6 @@
 `litefs_check --site` gives the same warnings before the site has a cluster.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator, Mapping
@@ -217,7 +215,7 @@ def _uses_sessions(engine: ModuleType) -> bool:
     """Return True if SESSION_ENGINE is this module of Django, or extends it. Only some engines need the app."""
     try:
         store = import_module(settings.SESSION_ENGINE).SessionStore
-    except (ImportError, AttributeError):  # Django reports it
+    except ImportError, AttributeError:  # Django reports it
         return False
     return isinstance(store, type) and issubclass(store, engine.SessionStore)
 

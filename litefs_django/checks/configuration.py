@@ -1,7 +1,5 @@
 """Checks of LITEFS and DATABASES."""
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Iterator, Mapping

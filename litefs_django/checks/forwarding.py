@@ -1,7 +1,5 @@
 """Checks of LiteFSMiddleware."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from urllib.parse import urlsplit
 

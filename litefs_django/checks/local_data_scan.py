@@ -3,8 +3,6 @@
 Warnings with an id are those of system checks. The others matter only for the move, so Django does not repeat them.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sqlite3
@@ -155,7 +153,7 @@ def _kind_of_data(path: Path) -> _Data | None:
         if (path / ".managed.json").is_file():
             return _Data.TANTIVY
         return _Data.WHOOSH if any(path.glob("_*_[0-9]*.toc")) else None
-    except (OSError, ValueError):  # not a path
+    except OSError, ValueError:  # not a path
         return None
 
 

@@ -1,7 +1,5 @@
 """Checks of the machine that runs LiteFS, as the user who runs them: `check --deploy` only."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Checks for packages that seem to work on LiteFS, but do not, and for untested versions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from django.apps import apps

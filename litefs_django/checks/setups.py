@@ -1,7 +1,5 @@
 """Reads from the settings how a site's nodes run, and which directories they share."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from enum import Enum, auto

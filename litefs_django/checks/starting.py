@@ -4,8 +4,6 @@ Most refusals apply to nodes that are set up by hand. A deploy has its own check
 settings.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path

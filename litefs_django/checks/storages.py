@@ -1,7 +1,5 @@
 """Finds a site's file fields, and the storages that keep their files on the disk."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

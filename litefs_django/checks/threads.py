@@ -1,7 +1,5 @@
 """The check for threads that the site starts while it is loaded, and so in each process of each node."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 The settings and the loaded modules show a use. An import inside a function, and a tag in a template, do not.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Collection, Iterable
 from contextlib import suppress

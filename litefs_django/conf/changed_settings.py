@@ -1,7 +1,5 @@
 """Find the settings that have changed since litefs_run was started."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterator, Mapping
 from dataclasses import fields

@@ -1,7 +1,5 @@
 """Find settings that are valid on their own, but not together, or not together with those that litefs_run sets."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from itertools import combinations
 from pathlib import Path

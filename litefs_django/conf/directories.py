@@ -1,7 +1,5 @@
 """Check directories from the settings without changing anything."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

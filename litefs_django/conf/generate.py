@@ -1,7 +1,5 @@
 """Generate litefs.yml for this node."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from decimal import Decimal
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Decides whether the nodes share MEDIA_ROOT although LITEFS["SHARED_DIRECTORIES"] does not list it."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator, Mapping

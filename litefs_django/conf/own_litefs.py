@@ -1,7 +1,5 @@
 """A site's own LiteFS: one that runs with the site's litefs.yml, not under litefs_run. Its nodes are not listed."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -1,14 +1,12 @@
 """Read the LITEFS dictionary into LiteFSSettings and report every mistake in it."""
 
-from __future__ import annotations
-
 import difflib
 import hashlib
 import socket
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import fields, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from litefs_django.conf import validators
 from litefs_django.conf.conflicts import find_conflicts
@@ -23,8 +21,6 @@ from litefs_django.conf.settings import (
     Node,
 )
 from litefs_django.system.errors import DEVELOPMENT_HINT, SettingProblem, SettingsError
-
-T = TypeVar("T")
 
 _PORTS = ("http_port", "relay_port")
 _LEASE_TTL = 3.0  # seconds
@@ -105,7 +101,7 @@ def _read_nodes(litefs: _Section, this_name: str) -> tuple[Node, ...]:
     return tuple(nodes)
 
 
-def _read_section(litefs: _Section, key: str, declared: type[T], example: str) -> T | None:
+def _read_section[T](litefs: _Section, key: str, declared: type[T], example: str) -> T | None:
     """Return the dictionary under `key` as an object of the dataclass `declared`, or None if there is none."""
     raw = litefs.take(key, validators.mapping, None, example)
     if raw is None:

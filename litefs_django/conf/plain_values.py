@@ -1,7 +1,5 @@
 """Turns any setting of a site into plain values, and finds the texts in it."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator, Mapping

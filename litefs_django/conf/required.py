@@ -1,7 +1,5 @@
 """The settings for a command that needs LiteFS, or an error that says why LiteFS is disabled."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 from pathlib import Path

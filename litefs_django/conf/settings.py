@@ -4,19 +4,15 @@
 `parse.parse_settings` creates these objects and validates them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import MISSING, dataclass, field, replace
 from pathlib import Path
-from typing import Any, Literal, TypeVar, get_args
+from typing import Any, Literal, get_args
 from urllib.parse import urlsplit
 
 from litefs_django.conf import validators
 from litefs_django.conf.validators import Network, seconds
 from litefs_django.litefs.mount import UNNAMED
-
-T = TypeVar("T")
 
 LeaderElectionMode = Literal["raft", "static"]
 # With "strict", not even a primary with a single replica saves alone.
@@ -40,7 +36,7 @@ class SettingKey:
     example: str
 
 
-def setting(read: Callable[[object], T], default: T, example: str, *, key: str = "", repr: bool = True) -> T:
+def setting[T](read: Callable[[object], T], default: T, example: str, *, key: str = "", repr: bool = True) -> T:
     """Declare a dataclass field that users set as `key`: by default the field's name in capitals."""
     metadata = {"declaration": SettingKey(key, read, example)}
     return field(default=default, repr=repr, metadata=metadata)

@@ -1,7 +1,5 @@
 """Typed access to `settings.LITEFS`, cached until a test overrides the settings."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -4,18 +4,14 @@ Each function returns the converted value, or raises TypeError or ValueError wit
 'LITEFS["NAME"]: <value> ...'.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import math
 import re
 from collections.abc import Callable, Mapping
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 from urllib.parse import parse_qs, urlsplit
-
-T = TypeVar("T")
 
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
@@ -133,7 +129,7 @@ def named_directories(value: object) -> tuple[tuple[str, Path], ...]:
     return tuple(sorted(found))
 
 
-def one_of(*allowed: T) -> Callable[[object], T]:
+def one_of[T](*allowed: T) -> Callable[[object], T]:
     def read(value: object) -> T:
         for choice in allowed:
             if choice == text(value):

@@ -1,7 +1,5 @@
 """Lists the databases of a backup, and makes this node its writer, for litefs_backups."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Collection
 

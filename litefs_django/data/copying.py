@@ -10,8 +10,6 @@ Both use SQLite's backup API, except exports from a replica (`exporting.copy_liv
   WAL before it has read the new content. A backup into an open connection is one transaction instead.
 """
 
-from __future__ import annotations
-
 import inspect
 import os
 import sqlite3

@@ -1,7 +1,5 @@
 """Copies databases into plain files while the site runs, for litefs_export."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Collection, Iterator, Mapping

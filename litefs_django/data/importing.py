@@ -1,7 +1,5 @@
 """Replaces a database with a SQLite file, for litefs_import (db/backends/sqlite3/DESIGN.md, "Imports")."""
 
-from __future__ import annotations
-
 import sqlite3
 import stat
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Times as people type and read them, in the project's TIME_ZONE. USE_TZ has no effect."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC, date, datetime, time, timedelta, tzinfo
 
@@ -34,7 +32,7 @@ def parse_moment(text: str, option: str = "--at", *, needs_date: bool = False, l
         clock = time(int(found["hour"]), int(found["minute"]), int(found["second"] or 0))
         moment = datetime.combine(_find_date(found["date"], zone), clock, zone)
         moment = _choose_offset(moment, typed, found["zone"] if zone is not UTC else None).astimezone(UTC)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         today = "" if needs_date else " or, for today, '17:59'"
         raise CommandError(
             f"{typed} is not a time of day on the 24-hour clock. Write it like '2026-12-24 17:59:30', "

@@ -1,7 +1,5 @@
 """The output and the errors of work that a command has started."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import contextmanager

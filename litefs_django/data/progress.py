@@ -1,7 +1,5 @@
 """Progress of a long command, and the points where it may be interrupted."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from typing import Any, Self

@@ -1,7 +1,5 @@
 """Replaces all pages of a database in one transaction, for litefs_import and litefs_shrink."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

@@ -3,8 +3,6 @@
 It replaces nothing.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import hashlib

@@ -1,7 +1,5 @@
 """Frees the unused space of a database, for litefs_shrink (db/backends/sqlite3/DESIGN.md, "Shrinking")."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import sqlite3

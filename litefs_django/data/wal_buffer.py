@@ -1,7 +1,5 @@
 """Passes a large transaction to LiteFS in few requests (db/backends/sqlite3/DESIGN.md, "Imports")."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import tempfile

@@ -1,7 +1,5 @@
 """The error of a management command that writes on a replica: where to run the command instead, and no traceback."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 from collections.abc import Callable

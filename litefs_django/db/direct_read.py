@@ -5,8 +5,6 @@ LiteFS. The copy is safe to read during a read transaction on the mount, if its 
 neither LiteFS nor a checkpoint can change it.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
@@ -51,6 +49,6 @@ def _read_copy(
             for row, number in rows:
                 with copy.blobopen(table, column, row, readonly=True) as blob:
                     found.append((number, blob.read()))
-    except (OSError, sqlite3.Error):  # for example, the application's user has no access to DATA_PATH
+    except OSError, sqlite3.Error:  # for example, the application's user has no access to DATA_PATH
         return None
     return found

@@ -3,8 +3,6 @@
 That happens to a command in a shell that lacks the service's variables, if ENABLED is `not DEBUG`.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from pathlib import Path

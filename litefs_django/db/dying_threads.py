@@ -3,8 +3,6 @@
 threading.excepthook would show the same, but would be a patch of the standard library in each server.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Queries that a site makes while Django loads it: at import, in ready(), or in the constructor of a middleware."""
 
-from __future__ import annotations
-
 import os
 import sys
 import traceback

@@ -1,7 +1,5 @@
 """Logging that is safe with a handler that writes to the database. Such a handler fails on a replica."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Callable

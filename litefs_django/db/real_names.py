@@ -4,8 +4,6 @@ A site's code may open NAME itself, for example to make a backup. With a bare fi
 database in the working directory, and report no error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -54,7 +52,7 @@ def _find_file(alias: str, database: Mapping[str, Any]) -> Path | None:
         return None
     try:
         mount_path = validators.directory(litefs.get("MOUNT_PATH", "/litefs"))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return None
     return Path(mount_path, database["NAME"])
 

@@ -4,8 +4,6 @@ PostgreSQL, MySQL, Oracle and SQLite do not report whether an autocommitted stat
 In doubt, a statement counts as a write.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """The terminal of a deploy: steps with their times, warnings, and questions."""
 
-from __future__ import annotations
-
 import shlex
 import threading
 import time

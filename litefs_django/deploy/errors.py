@@ -1,7 +1,5 @@
 """The errors of litefs_deploy and litefs_local. The commands print their messages without a traceback."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -3,8 +3,6 @@
 machine.sh and the templates use the same ones, and so does each machine format since 3.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 SETTINGS_MODULE = "litefs_settings"

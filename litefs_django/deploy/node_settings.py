@@ -3,8 +3,6 @@
 Django is still loading the settings then, so this module must not read `django.conf.settings`.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping
 from pathlib import Path

@@ -4,8 +4,6 @@ The process gets the path of a file. While that file exists, the process uses no
 appends the point at which it has paused to the file, as a line.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -6,8 +6,6 @@ An audit hook sees the write also if the site catches the error, or if SQLite's 
 Django is still loading the settings, so this module must not read `django.conf.settings`, or use `logging`.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

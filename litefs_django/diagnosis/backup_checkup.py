@@ -1,7 +1,5 @@
 """Check the storage of the backup, for litefs_check: each kind of request that the backup sends, with small files."""
 
-from __future__ import annotations
-
 import math
 import os
 import shutil

@@ -3,8 +3,6 @@
 Requests to other nodes and reads of DATA_PATH have timeouts, because either may hang.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Iterator, Sequence
@@ -221,7 +219,7 @@ def _check_server(name: str, url: str, identity: Identity | None) -> Finding | N
     try:
         with health_check(url, "liveness", _CONNECT_TIMEOUT, identity) as response:
             found = None if response.status == 404 else str(json.loads(response.read(_MAX_ANSWER))["node"])
-    except (OSError, HTTPException, ValueError, LookupError, TypeError):
+    except OSError, HTTPException, ValueError, LookupError, TypeError:
         # Such an answer shows neither which node this is, nor that the middleware is missing.
         return None
     if not found:

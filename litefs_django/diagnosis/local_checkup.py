@@ -1,7 +1,5 @@
 """Check this machine's supervisor and LiteFS: their ports and the mount."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os
@@ -120,7 +118,7 @@ def check_changed_settings(settings: LiteFSSettings) -> Iterator[Finding]:
     """Check that litefs_run was started with the current settings, if this user can read its files."""
     try:
         config = json.loads((settings.run_path / SUPERVISOR_CONFIG).read_text("utf-8"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return
     if found := ", ".join(changes(config.get("settings", {}), as_text(settings))):
         message = f"Changed since litefs_run was started on {settings.cluster.this_name}: {found}."

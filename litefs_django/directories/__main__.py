@@ -1,7 +1,5 @@
 """`python -m litefs_django.directories RUN_PATH MOUNTS`: the supervisor starts this to serve shared directories."""
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

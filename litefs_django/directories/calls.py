@@ -1,7 +1,5 @@
 """Runs a change on the primary, exactly once. A replica calls the primary's server, like @runs_on_primary."""
 
-from __future__ import annotations
-
 import base64
 import errno
 import logging

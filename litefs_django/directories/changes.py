@@ -1,7 +1,5 @@
 """The changes of a shared directory. Each is one transaction on the primary, and raises OSError as a disk would."""
 
-from __future__ import annotations
-
 import errno
 import stat
 import time

@@ -1,7 +1,5 @@
 """Copies files between a local directory and a shared one, without its mount."""
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os
@@ -97,7 +95,7 @@ class _Batch:
             with open(path, "rb", buffering=0) as file:
                 content = file.read()
             mark = _mark(name, hashlib.sha256(content).digest())
-        except (OSError, UnicodeError):  # `_bring` reports it
+        except OSError, UnicodeError:  # `_bring` reports it
             return False
         new = NewFile(f"/{name}", len(content), status.st_mode | stat.S_IWUSR, status.st_mtime_ns, mark)
         self._files.append(_SmallFile(name, path, content, new))

@@ -1,7 +1,5 @@
 """The database with the shared directories: its tables, and the connections of this process."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

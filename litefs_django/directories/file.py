@@ -1,7 +1,5 @@
 """A file as Linux knows it on this node. Its changes are in a temporary copy until `save`."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

@@ -1,7 +1,5 @@
 """Answers Linux's requests for a shared directory. `fuse.py` lists the methods and their arguments."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

@@ -3,8 +3,6 @@
 libfuse's simple API has one inode for each path, and its other API has no binding that installs without a compiler.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import logging

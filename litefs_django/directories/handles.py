@@ -3,8 +3,6 @@
 Linux names only the calling thread. Its process, and that one's descriptors, come from /proc.
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

@@ -3,8 +3,6 @@
 A path here is the identity of a directory with one name (tree.py), so it stays valid when a parent is renamed.
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 import threading

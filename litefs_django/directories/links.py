@@ -5,8 +5,6 @@ b"/srv/shop/static/a.png"   as given
 b"\\0/avatars/a.png"         was an absolute path into the shared directory, which a node may have elsewhere
 """
 
-from __future__ import annotations
-
 import os
 import posixpath
 import re

@@ -1,7 +1,5 @@
 """Copies the files that a mount would hide into the shared directory, and then moves the originals aside."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

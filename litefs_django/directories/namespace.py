@@ -1,7 +1,5 @@
 """The names in a shared directory: those in the database, and the files that only this node has."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

@@ -1,7 +1,5 @@
 """Moves local files out of a shared directory's path, where a stopped node would show them again."""
 
-from __future__ import annotations
-
 import errno
 import filecmp
 import itertools

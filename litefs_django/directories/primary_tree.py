@@ -1,7 +1,5 @@
 """Reads a shared directory from the primary's copy, through the primary's server."""
 
-from __future__ import annotations
-
 import base64
 import threading
 from collections.abc import Sequence

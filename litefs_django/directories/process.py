@@ -1,7 +1,5 @@
 """The process that mounts shared directories, and serves them until SIGTERM."""
 
-from __future__ import annotations
-
 import logging
 import os
 import resource

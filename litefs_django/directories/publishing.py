@@ -3,8 +3,6 @@
 A rename, or a change of another link, can give a link a new meaning at any time. So the opened file is checked.
 """
 
-from __future__ import annotations
-
 import filecmp
 import os
 from contextlib import suppress

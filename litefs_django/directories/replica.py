@@ -6,8 +6,6 @@ the file, so a longer wait would only end with a timeout.
 A *key* is a directory's name with a path (tree.py), like "media/a.png", or the id of a content.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

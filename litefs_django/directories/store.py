@@ -1,7 +1,5 @@
 """One shared directory, as this node reads and changes it. All methods raise OSError."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os
@@ -10,7 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 
 from django.db import DatabaseError
 
@@ -27,7 +25,6 @@ from litefs_django.system.errors import MountError
 
 logger = logging.getLogger("litefs_django.directories")
 
-T = TypeVar("T")
 
 PART_SIZE = 8 * CHUNK_SIZE  # bytes in one transaction; other files are stored in between
 _SENT_PART_SIZE = 2 * CHUNK_SIZE  # a call to the primary needs several copies of its data
@@ -76,11 +73,11 @@ class Store:
     def _key(self, path: str) -> str:
         return f"{self.name}/{path.removeprefix('/')}" if path else self.name
 
-    def query(self, read: Callable[[Tree], T], path: str = "") -> T:
+    def query[T](self, read: Callable[[Tree], T], path: str = "") -> T:
         """Return the result of a function that reads this path."""
         return self._query_newest(read, self._key(path))
 
-    def _query_newest(self, read: Callable[[Tree], T], key: str) -> T:
+    def _query_newest[T](self, read: Callable[[Tree], T], key: str) -> T:
         """Read the primary's copy while this node's is known to be too old for the key."""
         deadline = time.monotonic() + _READ_TIMEOUT
         while replica.backlog.has(key):
@@ -93,7 +90,7 @@ class Store:
                 time.sleep(_PAUSE)
         return self._query_here(read)
 
-    def _query_here(self, read: Callable[[Tree], T]) -> T:
+    def _query_here[T](self, read: Callable[[Tree], T]) -> T:
         deadline = time.monotonic() + _READ_TIMEOUT
         while True:
             try:
@@ -105,7 +102,7 @@ class Store:
                     raise as_error(errno.EIO) from error
                 time.sleep(_PAUSE)
 
-    def _query(self, connection: Any, read: Callable[[Tree], T]) -> T:
+    def _query[T](self, connection: Any, read: Callable[[Tree], T]) -> T:
         try:
             with connection.cursor() as cursor:
                 return read(Tree(cursor, self.name))

@@ -10,8 +10,6 @@ The result is {"applied": [TXID, seconds until the next sweep]}, or {"errno": 17
 process, as while the nodes get the setting one after the other. Its server then takes the change.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 from collections.abc import Mapping, Sequence

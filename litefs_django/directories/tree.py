@@ -8,8 +8,6 @@ A path begins with the identity of a directory, which is "" for the root:
     "9f2c41d07be3a6580c1d77e4/a.png"    a name in that directory
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -1,7 +1,5 @@
 """The actions of `litefs_files` that work on the site's own uploads."""
 
-from __future__ import annotations
-
 import glob
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """The databases that a site adds at run time, such as a tenant's. A command does not have them in `connections`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path

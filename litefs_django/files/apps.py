@@ -1,7 +1,5 @@
 """The configuration of the app for uploads."""
 
-from __future__ import annotations
-
 import sys
 from functools import cache, wraps
 from typing import Any

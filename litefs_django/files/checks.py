@@ -1,7 +1,5 @@
 """System check of the URL that serves the files of DatabaseStorage."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

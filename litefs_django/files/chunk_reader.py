@@ -4,8 +4,6 @@ All files share one limit, and the one that has waited longest loses its chunks 
 once, and slow ones need little memory. Nothing here takes a lock, because the garbage collector also closes files.
 """
 
-from __future__ import annotations
-
 import errno
 import io
 import math

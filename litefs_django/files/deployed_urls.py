@@ -1,7 +1,5 @@
 """The URLs of SITE_URLCONF, and one for the uploaded files. litefs_deploy makes this the ROOT_URLCONF."""
 
-from __future__ import annotations
-
 from importlib import import_module
 
 from django.conf import settings

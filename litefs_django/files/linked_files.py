@@ -1,7 +1,5 @@
 """Symbolic links, for the actions of `litefs_files` on a shared directory. Nothing is copied or deleted through one."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The tables of DatabaseStorage."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.db import models

@@ -1,7 +1,5 @@
 """Names of stored files, and the content types that follow from them."""
 
-from __future__ import annotations
-
 from pathlib import PurePosixPath
 from typing import Any
 from uuid import uuid4

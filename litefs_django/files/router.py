@@ -1,7 +1,5 @@
 """A router that gives the stored files a database of their own."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.db.models import Model

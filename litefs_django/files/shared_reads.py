@@ -5,13 +5,11 @@ that have not reached this node yet. It also resolves links. While the mount rea
 go through it.
 """
 
-from __future__ import annotations
-
 import io
 import os
 from collections.abc import Callable
 from contextlib import suppress
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from django.apps import apps
 from django.core.exceptions import SynchronousOnlyOperation
@@ -23,8 +21,6 @@ from litefs_django.directories.store import Store
 from litefs_django.directories.tree import Tree, TreeEntry
 from litefs_django.files.chunk_reader import BLOCK_SIZE, MEGABYTE, ChunkReader, Chunks, megabytes_per_query
 from litefs_django.ipc import shared_mounts
-
-T = TypeVar("T")
 
 
 class SharedFile(NamedTuple):
@@ -59,7 +55,7 @@ def has_backlog() -> bool:
     return site_conf.is_enabled() and bool(shared_mounts.backlog_txid(site_conf.get_settings().run_path))
 
 
-def _query(store: Store, read: Callable[[Tree], T]) -> T:
+def _query[T](store: Store, read: Callable[[Tree], T]) -> T:
     with current_request.without_forwarding():  # no view runs twice because of a file
         return store.query(read)
 

@@ -1,7 +1,5 @@
 """The default storage of a deployed site whose MEDIA_ROOT is a shared directory."""
 
-from __future__ import annotations
-
 import os
 from typing import IO, Any
 

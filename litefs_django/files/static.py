@@ -1,7 +1,5 @@
 """Django's `serve` for a site whose uploads are on the disk in development, and in a storage of this app on nodes."""
 
-from __future__ import annotations
-
 import os
 import posixpath
 from pathlib import Path

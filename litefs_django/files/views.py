@@ -3,8 +3,6 @@
 Files come from users, so the browser must never run scripts in them: they would have access to other users' sessions.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

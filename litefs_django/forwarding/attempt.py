@@ -3,8 +3,6 @@
 All times are values of time.monotonic(), except those in a signature, which another node compares with its clock.
 """
 
-from __future__ import annotations
-
 import io
 import time
 from dataclasses import replace

@@ -3,19 +3,15 @@
 A generator of type Steps yields a Step. The middleware sends back its result, or throws its exception.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from concurrent.futures import Future
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from django.http import HttpRequest
 
 from litefs_django.forwarding.original_request import OriginalRequest
 from litefs_django.forwarding.wire.transport import OutgoingRequest
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,4 +68,4 @@ class Forward:
 
 
 Step = RunView | RunSync | ReadMount | RunInThread | ReadBody | Sleep | WaitFor | Forward
-Steps = Generator[Step, Any, T]
+type Steps[T] = Generator[Step, Any, T]

@@ -1,7 +1,5 @@
 """The largest body that a request may have. The workers and the middleware apply the same limit, on each node."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from contextlib import suppress
@@ -64,5 +62,5 @@ def _may_set_urlconf(name: str) -> bool:
         classes = middleware.__mro__[:-1] if inspect.isclass(middleware) else [middleware]  # without `object`
         modules = [inspect.getmodule(each) for each in classes]
         return any(module is None or _SETS_URLCONF.search(inspect.getsource(module)) for module in modules)
-    except (ImportError, OSError, TypeError):  # it has no source
+    except ImportError, OSError, TypeError:  # it has no source
         return True

@@ -1,7 +1,5 @@
 """Calls a function on the primary, for code that has no request to forward (function_calls.py)."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from http.client import HTTPException
@@ -63,7 +61,7 @@ def _read(subject: str, response: HttpResponseBase) -> bytes:
     status = response.status_code
     try:
         body = b"".join(response)
-    except (OSError, HTTPException, ConnectionLost):
+    except OSError, HTTPException, ConnectionLost:
         body = None
     if body is not None and response.get("Content-Type") == function_calls.CONTENT_TYPE:
         return body

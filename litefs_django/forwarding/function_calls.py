@@ -4,8 +4,6 @@ A call is a POST request, so it is forwarded and confirmed like any other, and s
 signature of its own, so that no forwarded request of a visitor can pass for a call.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os
@@ -93,7 +91,7 @@ def respond(request: HttpRequest) -> HttpResponse:
     """Call the function. The response contains its result or its exception."""
     try:
         name, args, kwargs = _signer().unsign_object(request.read().decode())
-    except (signing.BadSignature, ValueError):
+    except signing.BadSignature, ValueError:
         return HttpResponseForbidden()
     try:
         result = run(name, args, kwargs)
@@ -129,7 +127,7 @@ def _describe(error: Exception) -> dict[str, Any]:
     """Return the exception as JSON, from which `result_of` raises it again."""
     try:
         args = json.loads(json.dumps(error.args))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         # ValidationError has lazy texts and nested errors.
         args = [getattr(error, "message_dict", None) or getattr(error, "messages", None) or str(error)]
     classes = [(base.__module__, base.__qualname__) for base in type(error).__mro__]

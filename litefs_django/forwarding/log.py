@@ -1,7 +1,5 @@
 """The logger that docs/reference/requests.md documents, and helpers for its messages."""
 
-from __future__ import annotations
-
 import logging
 import time
 from functools import partial

@@ -1,13 +1,11 @@
 """Decides before the view runs where it may run, and how often: by the method, the settings and the view's flags."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Sequence
 from contextlib import nullcontext, suppress
 from functools import lru_cache
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from django.apps import apps
 from django.conf import settings
@@ -19,8 +17,6 @@ from django.utils import translation
 from django.utils._os import safe_join
 
 from litefs_django.conf import site_conf
-
-V = TypeVar("V")
 
 SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
 
@@ -56,7 +52,7 @@ def set_flag(view: Any, flag: str) -> None:
     _in_use.add(flag)
 
 
-def serves_uploads(view: V) -> V:
+def serves_uploads[V](view: V) -> V:
     """Let replicas run this view of ours for a request without a login."""
     set_flag(view, _SERVES_UPLOADS)
     return view

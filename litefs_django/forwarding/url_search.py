@@ -3,8 +3,6 @@
 The search runs in a worker's main thread or event loop. It must run no code of the site, which may use the database.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from types import ModuleType

@@ -1,7 +1,5 @@
 """The state of the backup, as the primary reports it, and its problems."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The arguments of litefs_deploy that carry out a fix from the owner's computer."""
 
-from __future__ import annotations
-
 import os
 
 DEPLOY = ""

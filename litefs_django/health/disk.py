@@ -1,7 +1,5 @@
 """The free space that a node needs."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

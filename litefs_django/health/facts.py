@@ -1,7 +1,5 @@
 """Asks all nodes for their state."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

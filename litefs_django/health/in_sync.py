@@ -1,7 +1,5 @@
 """Nodes that are in sync, the standby, and the problems with them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime
 

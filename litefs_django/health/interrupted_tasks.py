@@ -4,8 +4,6 @@ DATA_PATH/interrupted has a file for each, until `litefs_status --dismiss` remov
 name, and the task's name as its content.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from urllib.parse import quote, unquote

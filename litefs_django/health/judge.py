@@ -1,7 +1,5 @@
 """Finds all problems of a cluster in a snapshot. Pure: it asks no node, and reads no file."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

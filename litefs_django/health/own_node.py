@@ -1,7 +1,5 @@
 """Problems of a node on a site's own LiteFS. The settings list no other nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from litefs_django.conf.own_litefs import RUN_PATH_HINT, missing_route, run_path_problem

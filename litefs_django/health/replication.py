@@ -1,7 +1,5 @@
 """Problems in the answers of the nodes' LiteFS."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING
 

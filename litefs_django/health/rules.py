@@ -1,7 +1,5 @@
 """The rules of a healthy cluster. docs/reference/health.md describes each one."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 from enum import Enum, unique

@@ -3,8 +3,6 @@
 The library raises the same exception for most of them. Its text contains the ids that this module looks for.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from litefs_django.backup.status_file import NOT_DELETED

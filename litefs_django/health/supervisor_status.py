@@ -1,7 +1,5 @@
 """The status that a node's supervisor reports to commands and to other nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path

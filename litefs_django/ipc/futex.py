@@ -1,7 +1,5 @@
 """Lets a process sleep until another one changes a word in shared memory (futex(2))."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import platform

@@ -1,7 +1,5 @@
 """Format in which the processes of litefs_run send their log to supervisor/processes/output.py."""
 
-from __future__ import annotations
-
 import logging
 
 EVENT_PREFIX = "EVENT "

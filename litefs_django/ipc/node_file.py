@@ -23,8 +23,6 @@ Times are CLOCK_BOOTTIME in ns. The lease process writes words 3 to 5 and 8 to 1
 the lease.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import time
@@ -276,7 +274,7 @@ class NodeFile:
             words = map_words(self.path, is_writable=False)
             # A heartbeat in the future is from before the machine's last start.
             return words[_FORMAT] != FORMAT and 0 <= boottime_ns() - words[_BEAT] < STALE_NS
-        except (OSError, ValueError, TypeError, IndexError):
+        except OSError, ValueError, TypeError, IndexError:
             return False
 
     def generation(self) -> int | None:
@@ -380,6 +378,6 @@ class NodeFile:
     def _open(self) -> memoryview | None:
         try:
             words = map_words(self.path, is_writable=False)
-        except (OSError, ValueError, TypeError):  # TypeError: not a number of words
+        except OSError, ValueError, TypeError:  # TypeError: not a number of words
             return None
         return words if words[_FORMAT] == FORMAT and len(words) >= _WORD_COUNT else None

@@ -1,7 +1,5 @@
 """Reports of server processes that refuse requests. Each has a file in RUN_PATH, and the supervisor sums them."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

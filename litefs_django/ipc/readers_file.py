@@ -9,8 +9,6 @@ The file is in RUN_PATH. Unlike the node file, the application writes it, too. I
 Times are CLOCK_BOOTTIME in ns. replication/DESIGN.md explains the rule.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -37,7 +35,7 @@ class ReadersFile:
     def __init__(self, run_path: Path) -> None:
         try:
             self._words = map_words(run_path / NAME, _WORD_COUNT, is_writable=True)
-        except (FileNotFoundError, PermissionError, ValueError):  # ValueError: the file is just being created
+        except FileNotFoundError, PermissionError, ValueError:  # ValueError: the file is just being created
             self._words = private_words(_WORD_COUNT)
 
     @property

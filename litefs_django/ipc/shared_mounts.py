@@ -1,7 +1,5 @@
 """The mounts of LITEFS["SHARED_DIRECTORIES"], as all processes of a node see them (../directories/DESIGN.md)."""
 
-from __future__ import annotations
-
 import os
 import socket
 import stat

@@ -3,8 +3,6 @@
 Such a file must never become shorter: a process that has mapped it would get SIGBUS.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The file in RUN_PATH that shows that the site has skipped a write while it loaded on a replica."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The flag of the processes that litefs_run starts in order to serve: the restore, the migrations and the server."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

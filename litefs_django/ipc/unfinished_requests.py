@@ -12,8 +12,6 @@ bytes of one file in RUN_PATH, and Linux releases the locks of a process that di
 Each side takes its own lock before it looks for the other's, so at least one of them sees the other.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import struct

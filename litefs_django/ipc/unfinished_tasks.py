@@ -4,8 +4,6 @@ They start at most once, so they use the locks of `unfinished_requests`. But the
 waited for before any request is held back, and before their process gets a signal.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress

@@ -8,8 +8,6 @@ The job's process locks the file before it claims, and deletes it before it star
 proves that its job will never start with that claim, also if the process was killed.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re

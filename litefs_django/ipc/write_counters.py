@@ -4,8 +4,6 @@ The file is in RUN_PATH. The holder of the writer lock or the commit lock writes
 fields of `WriteCounts`.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import threading
@@ -68,7 +66,7 @@ class WriteCounters:
             if path.stat().st_size < _WORDS.size:
                 os.truncate(path, _WORDS.size)
             self._words = map_words(path, _WORD_COUNT, is_writable=True)
-        except (FileNotFoundError, PermissionError, ValueError):  # ValueError: it has just been replaced
+        except FileNotFoundError, PermissionError, ValueError:  # ValueError: it has just been replaced
             self._words = private_words(_WORD_COUNT)
 
     def begin_statement(self) -> None:

@@ -12,8 +12,6 @@ The table has no migration: the first claim creates it. Its rows matter for an h
 needs to keep none.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

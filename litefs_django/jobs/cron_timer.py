@@ -1,7 +1,5 @@
 """Connects `litefs_on_primary` to a systemd unit of litefs_deploy (deploy/templates/scheduled.service)."""
 
-from __future__ import annotations
-
 import math
 import os
 import subprocess
@@ -45,7 +43,7 @@ class Timer:
         try:
             # The clock of file times is coarse, so `due` may be just before the timer's time.
             return next_run(self._calendar, int(self.due) + 1)
-        except (OSError, subprocess.SubprocessError):  # the run matters more than the time of the next one
+        except OSError, subprocess.SubprocessError:  # the run matters more than the time of the next one
             return math.inf
 
     def record_start(self) -> None:

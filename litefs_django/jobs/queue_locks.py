@@ -4,8 +4,6 @@ Each queue has a byte in a file in RUN_PATH, so a worker for "*" can lock all th
 shared, because the file may belong to another user. A worker takes its own before it looks for those of others.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import struct

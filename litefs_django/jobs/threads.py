@@ -4,8 +4,6 @@ Such a *job* often sends what is due, and then records that. Each node starts it
 the replicas' threads would then die at their first write. So a job waits at each query until its node is the primary.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Client for LiteFS's HTTP API (LiteFS v0.5.14, http/server.go, store.go), which has no authentication."""
 
-from __future__ import annotations
-
 import json
 import re
 import ssl
@@ -12,15 +10,13 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
 from http.client import HTTPConnection, HTTPException, HTTPMessage, HTTPResponse, HTTPSConnection
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import urlencode, urlsplit
 
 from litefs_django.litefs.positions import Position
 from litefs_django.system import host_names
 from litefs_django.system.errors import LiteFSApiError
 from litefs_django.system.mutual_tls import ACCESS_DENIED, API, Identity, peer_name
-
-T = TypeVar("T")
 
 MAX_BODY = 16 << 20  # /debug/vars has about 600 bytes per database
 
@@ -308,7 +304,7 @@ def _positions(store: Any) -> dict[str, Position]:
     return {name: position for name, position in positions.items() if position.txid}
 
 
-def _typed(value: object, kind: type[T]) -> T:
+def _typed[T](value: object, kind: type[T]) -> T:
     if not isinstance(value, kind):
         raise TypeError(f"{value!r} is not {kind}")
     return value

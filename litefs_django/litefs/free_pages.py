@@ -3,8 +3,6 @@
 LiteFS fails in a commit of SQLite that shrinks a database, but it applies a transaction file that does.
 """
 
-from __future__ import annotations
-
 import errno
 import struct
 import time
@@ -45,7 +43,7 @@ def read_space(directory: Path) -> Space | None:
             return None
         last = read_header(file)
         _, _, free = _SIZES.unpack_from(_read_first_page(directory, last), _SIZES_OFFSET)
-    except (OSError, struct.error):
+    except OSError, struct.error:
         # LiteFS can delete or empty each of these files at any time.
         return None
     return Space(last.size * last.page_size, free * last.page_size)

@@ -4,8 +4,6 @@ Every call reads from LiteFS, which responds within microseconds, but blocks whi
 Source: LiteFS v0.5.14, fuse/primary_node.go, lag_node.go, pos_node.go and database_node.go.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

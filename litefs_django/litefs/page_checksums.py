@@ -4,8 +4,6 @@ The checksum is the XOR of one checksum for each page. A page that changes while
 following transactions, which then replaces its checksum. Source: LiteFS v0.5.14, db.go; ltx v0.3, checksum.go.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Callable, Iterator
 from functools import cache

@@ -1,7 +1,5 @@
 """Positions of a node's databases, and their comparison."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Mapping
 from dataclasses import dataclass

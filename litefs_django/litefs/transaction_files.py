@@ -1,7 +1,5 @@
 """LiteFS's transaction files (LTX): their TXIDs, checksums and pages. Source: LiteFS v0.5.14, ltx v0.3."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re
@@ -139,7 +137,7 @@ def read_wal_end(data_path: Path, database: str, txid: int) -> tuple[bytes, int]
     try:
         with open(_file_path(data_path, database, txid), "rb", buffering=0) as file:
             _, _, page_size, *_, offset, size, salt, _ = HEADER.unpack(file.read(HEADER.size))
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return None
     return (salt, wal.count_frames(offset + size, page_size)) if size > 0 else None
 
@@ -154,7 +152,7 @@ def is_end_of_wal(data_path: Path, database: str, txid: int) -> bool:
         with open(f"{data_path}/dbs/{database}/wal", "rb", buffering=0) as log:
             # Read the salt last: SQLite may begin to overwrite the WAL during this check.
             return not wal.has_commit_after(log.fileno(), frames) and wal.read_salt(log.fileno()) == salt
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return False
 
 

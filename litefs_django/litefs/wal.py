@@ -4,8 +4,6 @@
 that of the frame before it. SQLite overwrites the file, so older frames can follow the last one.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from collections.abc import Iterator, Sequence

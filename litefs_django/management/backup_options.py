@@ -1,7 +1,5 @@
 """The arguments that the commands for the backup share: the URL of the backup, and the name of a database."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from django.conf import settings

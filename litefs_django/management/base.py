@@ -1,7 +1,5 @@
 """The base class of the litefs_* commands, and their questions."""
 
-from __future__ import annotations
-
 import gc
 import sys
 from contextlib import nullcontext

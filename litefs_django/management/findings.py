@@ -1,7 +1,5 @@
 """Collects the findings of litefs_check. They include those of the deploy, so no room below this one can."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterable, Iterator

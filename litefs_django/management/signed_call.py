@@ -1,7 +1,5 @@
 """Checks that the primary accepts this replica's signature."""
 
-from __future__ import annotations
-
 from django.core.exceptions import ImproperlyConfigured
 from django.db import OperationalError
 

@@ -1,7 +1,5 @@
 """The refusal of a command on Windows."""
 
-from __future__ import annotations
-
 import sys
 
 from django.core.management.base import CommandError

@@ -1,7 +1,5 @@
 """Intercepts this thread's changes of existing files, through Python's audit events."""
 
-from __future__ import annotations
-
 import os
 import sys
 import traceback

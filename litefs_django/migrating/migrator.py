@@ -1,7 +1,5 @@
 """Migrates on the primary while the other nodes wait, for litefs_migrate (DESIGN.md, "Success")."""
 
-from __future__ import annotations
-
 import math
 import sys
 import time
@@ -265,5 +263,5 @@ def _is_primary(database: DatabaseWrapper) -> bool:
     try:
         database.ensure_connection()
         return database.database_file.mount.is_primary(database.database_file.path.name)
-    except (OperationalError, MountError):
+    except OperationalError, MountError:
         return False

@@ -1,7 +1,5 @@
 """Find the migrations that a database on LiteFS lacks on a node, for litefs_migrate and litefs_check."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress

@@ -7,8 +7,6 @@ Django runs a RunPython once for each database, but `Model.objects` writes to th
 - The code *knows its alias* once it has used `schema_editor.connection`. Until then, it does the same for each rival.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The record of a migration that is partly applied, in the table django_migrations (DESIGN.md)."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Iterable, Sequence

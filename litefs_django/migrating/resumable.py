@@ -1,7 +1,5 @@
 """Django's `migrate` for the primary: after a change of primary, the next one can continue it."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress

@@ -1,7 +1,5 @@
 """Intercepts the statements of all of Django's connections, also of those that open later or in another thread."""
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Runs each operation of a migration once, in either direction, also if the process or the primary changes."""
 
-from __future__ import annotations
-
 import hashlib
 import inspect
 import re

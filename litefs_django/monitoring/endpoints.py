@@ -1,7 +1,5 @@
 """Health checks and metrics under /litefs/. LiteFSMiddleware responds to them itself and never forwards them."""
 
-from __future__ import annotations
-
 import ipaddress
 import os
 import re

@@ -1,7 +1,5 @@
 """The rules of the health checks "primary", "replica", "readiness" and "liveness". endpoints.py serves them."""
 
-from __future__ import annotations
-
 import os
 from concurrent.futures import Future
 from functools import lru_cache, partial

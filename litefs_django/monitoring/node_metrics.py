@@ -1,7 +1,5 @@
 """The response of /litefs/metrics: metrics of this node, of the application's processes, and of LiteFS."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections import defaultdict

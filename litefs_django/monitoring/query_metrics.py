@@ -4,8 +4,6 @@ The database backends of django-prometheus replace the cursor class, which would
 of the metrics are ignored, as in `litefs_django.metrics`.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sized
 from functools import partial

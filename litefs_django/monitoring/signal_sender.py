@@ -9,8 +9,6 @@ which a fork cancels. The child starts a new timer at once, and the parent only 
 timer has ended is no start of a worker, and changes nothing.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os
@@ -68,7 +66,7 @@ class LastSignals:
     def read(cls, path: Path) -> LastSignals:
         try:
             return from_json(cls, json.loads(path.read_bytes()))
-        except (ValueError, TypeError):  # empty, or its process was killed while it wrote
+        except ValueError, TypeError:  # empty, or its process was killed while it wrote
             return cls()
 
     def write(self, path: Path) -> None:

@@ -25,8 +25,6 @@ Health checks and metrics have the view PROBE. They never wait, because a busy n
 Most rules come from a benchmark. DESIGN.md, "Admission", has the figures with and without each of those.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter, OrderedDict, defaultdict

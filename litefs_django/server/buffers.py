@@ -1,7 +1,5 @@
 """Keeps responses, in memory or on the disk, while a slow visitor receives them."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 import threading

@@ -1,7 +1,5 @@
 """The steps of a request that are the same under WSGI and ASGI."""
 
-from __future__ import annotations
-
 import select
 import time
 from collections.abc import Iterable
@@ -192,7 +190,7 @@ def _as_request(accept: str) -> HttpRequest:
 def _wants_json(accept: str) -> bool:
     try:
         return error_pages.prefers_json(_as_request(accept))
-    except (LookupError, ValueError):  # a parameter with an unknown encoding
+    except LookupError, ValueError:  # a parameter with an unknown encoding
         return False
 
 

@@ -5,8 +5,6 @@ Its sender cannot tell whether the request has run. So a worker first lets no ha
 rest, and closes its listeners. A client whose SYN was dropped repeats it, and is refused.
 """
 
-from __future__ import annotations
-
 import ctypes
 import socket
 import struct

@@ -1,7 +1,5 @@
 """Runs quick pages one after another while they keep the process busy (DESIGN.md, "One page at a time")."""
 
-from __future__ import annotations
-
 import time
 
 from litefs_django.server.ticket import Ticket

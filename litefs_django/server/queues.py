@@ -3,8 +3,6 @@
 admission.py explains when a request is *open* or *active*, and when it has a *slot*.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Reads the head of a request before gunicorn does, to decide how the request waits."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

@@ -4,8 +4,6 @@ If a reused connection breaks before the first byte of the response, Caddy repea
 So the worker sends that byte before it runs the site.
 """
 
-from __future__ import annotations
-
 import select
 import socket
 import threading

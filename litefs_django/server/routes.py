@@ -1,7 +1,5 @@
 """Finds the view of a request before the request may run, to choose its queue."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Threads for the WSGI worker."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import Executor, ThreadPoolExecutor

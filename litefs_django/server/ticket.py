@@ -1,7 +1,5 @@
 """The state of one request in a worker."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable

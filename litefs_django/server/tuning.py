@@ -1,7 +1,5 @@
 """Changes to the whole process. They slow down ordinary pages, so each lasts only while it is needed."""
 
-from __future__ import annotations
-
 import ctypes
 import sys
 

@@ -1,7 +1,5 @@
 """Reports a worker's overload, logs the stacks of requests that hang, and replaces the worker (DESIGN.md, "Hangs")."""
 
-from __future__ import annotations
-
 import faulthandler
 import logging
 import os

@@ -1,7 +1,5 @@
 """Closes the WebSockets of the primary before it hands over its role, so that their consumers can still save."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

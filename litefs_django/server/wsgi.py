@@ -1,7 +1,5 @@
 """gunicorn's threaded worker, with queues before the threads that run the site."""
 
-from __future__ import annotations
-
 import resource
 import socket
 import struct
@@ -101,7 +99,7 @@ class Worker(gthread.ThreadWorker):
         """Return False if no connection is waiting."""
         try:
             accepted, client = listener.accept()
-        except (BlockingIOError, ConnectionAbortedError):
+        except BlockingIOError, ConnectionAbortedError:
             return False
         connection = ReusableSocket(fileno=accepted.detach())
         self.nr_conns += 1

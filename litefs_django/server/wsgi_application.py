@@ -1,7 +1,5 @@
 """The WSGI application that gunicorn calls in place of the site."""
 
-from __future__ import annotations
-
 import select
 import socket
 import time

@@ -1,7 +1,5 @@
 """The response of a WSGI application, which ends without waiting for a slow visitor."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Executor, wait

@@ -1,7 +1,5 @@
 """Puts the requests of the WSGI worker into their queues, and gives them threads."""
 
-from __future__ import annotations
-
 import select
 import socket
 import threading

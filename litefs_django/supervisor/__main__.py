@@ -1,7 +1,5 @@
 """`python -m litefs_django.supervisor CONFIG [--verbose]`: the process that `litefs_run` turns into."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The commit locks of all databases. The supervisor holds them during a switchover and while LiteFS stops."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -1,7 +1,5 @@
 """Requests to the control socket of a node with data. A witness has its own (witness.py)."""
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

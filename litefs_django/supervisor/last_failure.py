@@ -8,8 +8,6 @@ time, and then the reason:
     CommandError: The bucket does not exist.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

@@ -1,7 +1,5 @@
 """Signals, and wake-ups from other threads, for the main loop."""
 
-from __future__ import annotations
-
 import os
 import select
 import signal

@@ -1,7 +1,5 @@
 """Asks the other nodes if the cluster has a primary. The functions block."""
 
-from __future__ import annotations
-
 from functools import partial
 from http.client import HTTPException
 
@@ -38,5 +36,5 @@ def _has_primary(config: SupervisorConfig, name: str) -> bool:
         with health_check(url, _HAS_PRIMARY, _ANSWER_TIMEOUT, config.https_identity) as response:
             # Without LiteFSMiddleware, the site itself answers.
             return response.status == 200 and response.headers.get_content_type() == "application/json"
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return False

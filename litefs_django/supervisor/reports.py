@@ -1,7 +1,5 @@
 """Problems that other processes of the node have found. They send them to the control socket, as "report"."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from typing import Any

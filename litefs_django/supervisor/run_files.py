@@ -1,7 +1,5 @@
 """Restores the files of RUN_PATH, which a cleaner of old files or an admin can remove while the node runs."""
 
-from __future__ import annotations
-
 import logging
 import os
 import stat

@@ -4,8 +4,6 @@ The main loop never blocks for longer than HEARTBEAT. Each pass restarts what ha
 `_run_node`, which yields the node's status. The supervisor logs each change of the status.
 """
 
-from __future__ import annotations
-
 import logging
 import signal
 import time
@@ -234,7 +232,7 @@ class Supervisor:
         yield from self._stop(f"litefs_run failed with exit code {code}" if code else "")
         return self._app.exit_code if code is None else code
 
-    def _let_work_finish(self) -> Generator[str, None, None]:
+    def _let_work_finish(self) -> Generator[str]:
         """Delay a requested stop. A second signal or an error ends the delay."""
         try:
             yield from self._clean_stop.let_work_finish()
@@ -243,7 +241,7 @@ class Supervisor:
         except Exception:
             logger.exception("cannot wait for the running views and tasks")
 
-    def _stop(self, defect: str) -> Generator[str, None, None]:
+    def _stop(self, defect: str) -> Generator[str]:
         """Stop the node within STOP_TIMEOUT. DESIGN.md explains the steps."""
         deadline = time.monotonic() + self._config.stop_timeout
         yield from self._drain()
@@ -260,7 +258,7 @@ class Supervisor:
         if self._backup is not None:
             yield from self._backup.stop_within(_LAST_UPLOAD, "storing the last transactions in the backup")
 
-    def _drain(self) -> Generator[str, None, None]:
+    def _drain(self) -> Generator[str]:
         """Stop the `--on-primary` commands, and serve requests for DRAIN_TIME while the health checks fail."""
         start = time.monotonic()
         self._switchovers.is_stopping = True
@@ -273,7 +271,7 @@ class Supervisor:
         while self._app.is_serving and time.monotonic() < start + self._config.drain_time:
             yield f'waiting for load balancers to use other nodes (LITEFS["DRAIN_TIME"]: {self._config.drain_time:g} s)'
 
-    def _stop_processes(self, *children: ChildProcess, deadline: float) -> Generator[str, None, None]:
+    def _stop_processes(self, *children: ChildProcess, deadline: float) -> Generator[str]:
         """Send SIGTERM, and SIGKILL at `deadline`."""
         while alive := [child for child in children if not child.is_gone]:
             for child in alive:

@@ -1,7 +1,5 @@
 """Configuration that `manage.py litefs_run` passes to the supervisor, which never imports Django or the project."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field

@@ -1,12 +1,10 @@
 """The base of the supervisor's threads that check something regularly."""
 
-from __future__ import annotations
-
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Generic, Self, TypeVar
+from typing import Self
 
 from litefs_django.health.deploy_commands import RESTART, with_command
 from litefs_django.health.rules import Problem, Rule
@@ -14,7 +12,6 @@ from litefs_django.system.threads import Loop, failing_loops
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 _IDLE_INTERVAL = 60.0  # seconds
 
@@ -53,14 +50,14 @@ class Watch(ABC):
 
 
 @dataclass(slots=True)
-class _Question(Generic[T]):
+class _Question[T]:
     """An occasion for a probe's calls, and the last result that a call for it has returned."""
 
     occasion: object
     result: T | None = None
 
 
-class Probe(Watch, Generic[T]):
+class Probe[T](Watch):
     """Repeats a call that may block, while another thread needs its result. `on_result` is called when that changes."""
 
     def __init__(

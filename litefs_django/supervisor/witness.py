@@ -1,7 +1,5 @@
 """Supervisor of a witness: a node that votes in Raft elections and has no data. It runs only the lease process."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """IP addresses that keep traffic private: those of private networks, and random ones on loopback."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import socket

@@ -1,7 +1,5 @@
 """Combines the authorizers of an SQLite connection. SQLite keeps only one, and cannot return it."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable
 

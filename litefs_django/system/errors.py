@@ -1,7 +1,5 @@
 """Exceptions of the parts that run without Django. Sites see those of `litefs_django.exceptions`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

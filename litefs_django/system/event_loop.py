@@ -1,7 +1,5 @@
 """Additions to asyncio's event loop: background tasks, calls from other threads, and a stream that wakes no task."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import suppress

@@ -3,8 +3,6 @@
 A message names these packages, never our own: pip would look that name up in an index, where it may be another project.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 from importlib.util import find_spec

@@ -10,8 +10,6 @@ helper thread per process and file waits for the lock and passes it on in order 
 is taken directly (2 us).
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import sys

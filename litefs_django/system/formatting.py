@@ -1,7 +1,5 @@
 """Sizes and errors, as the commands print them."""
 
-from __future__ import annotations
-
 
 def format_size(size: int) -> str:
     """Return a size like "34.1 MB" or "512 bytes"."""

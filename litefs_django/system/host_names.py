@@ -1,7 +1,5 @@
 """The addresses of other nodes. While DNS hangs, the last answer is used, so that a failover does not wait for it."""
 
-from __future__ import annotations
-
 import os
 import socket
 import time

@@ -4,16 +4,12 @@
 `with lock` has taken the lock, and before the block that would release it.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
-def run_with_cleanup(cleanup: Callable[[], object], work: Callable[..., T], *args: Any) -> T:
+def run_with_cleanup[T](cleanup: Callable[[], object], work: Callable[..., T], *args: Any) -> T:
     """Return `work(*args)`, and then call `cleanup`. After an exception call it twice, so that one call is complete.
 
     So `cleanup` must be right in any state: before, in and after `work`, and after a part of itself.
@@ -28,7 +24,7 @@ def run_with_cleanup(cleanup: Callable[[], object], work: Callable[..., T], *arg
         raise
 
 
-def run_locked(lock: Any, work: Callable[..., T], *args: Any) -> T:
+def run_locked[T](lock: Any, work: Callable[..., T], *args: Any) -> T:
     """Return `work(*args)`, with a threading.RLock. It is never taken twice, so one release is always enough."""
     if lock._is_owned():
         return work(*args)

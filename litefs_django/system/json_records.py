@@ -1,24 +1,21 @@
 """Reads and writes the dataclasses that processes and releases exchange as JSON."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, fields, is_dataclass
 from functools import cache, partial
 from pathlib import Path
 from types import NoneType
-from typing import Any, Self, TypeVar, get_args, get_type_hints
+from typing import Any, Self, get_args, get_type_hints
 
 import msgspec
 
 from litefs_django.system.atomic_file import write_atomically
 
-T = TypeVar("T")
 _Reader = Callable[[Any], Any]
 
 
-def from_json(record: type[T], content: Mapping[str, Any], /, **given: Any) -> T:
+def from_json[T](record: type[T], content: Mapping[str, Any], /, **given: Any) -> T:
     """Return the dataclass that parsed JSON contains. `given` replaces fields. Raise TypeError or ValueError.
 
     Unknown keys are ignored, because other releases may send more. Each value must match its annotation. If a field is
@@ -87,6 +84,6 @@ def _reader(hint: Any) -> _Reader:
     return partial(msgspec.convert, type=hint, dec_hook=_from_text)
 
 
-def _from_text(kind: type[T], text: Any) -> T:
+def _from_text[T](kind: type[T], text: Any) -> T:
     """Return an object of a class that msgspec does not support, such as Path."""
     return kind(text)  # type: ignore[call-arg]

@@ -9,8 +9,6 @@ loses the lock. Two threads may then write to the metrics at once, which can dam
 tests/unit/contracts/test_packages.py fails if prometheus_client renames its locks.
 """
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from traceback import walk_tb

@@ -1,7 +1,5 @@
 """This package's mounts in the kernel's mount table (proc_pid_mountinfo(5)). Reading it never blocks."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Mutual TLS between the cluster's nodes. Only issuing an identity (certificates.py) requires `cryptography`."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Checks of paths: whether a file exists, and whether a directory in a place like /tmp is private."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -1,7 +1,5 @@
 """Processes as the kernel sees them: their counters, their return codes, and their share of the processors."""
 
-from __future__ import annotations
-
 import math
 import os
 import signal

@@ -1,7 +1,5 @@
 """Linux's system calls that `os` and `signal` lack if Python was built for an older Linux, as conda-forge's is."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

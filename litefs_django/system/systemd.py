@@ -1,7 +1,5 @@
 """Messages to systemd about this service (sd_notify(3)), and the times of its timers (systemd.time(7))."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

@@ -1,7 +1,5 @@
 """The packages whose internals litefs_django uses (tests/unit/contracts/README.md), and how far they are tested."""
 
-from __future__ import annotations
-
 # The first version of each package that the tests do not run. Change tests/constraints.txt together with this table.
 # A minor version counts as a major one before 1.0, and for packages whose minor versions change their internals.
 FIRST_UNTESTED = {
@@ -32,7 +30,7 @@ def untested_packages() -> dict[str, str]:
         try:
             installed = metadata.version(name) or ""
             release = Version(installed).release
-        except (metadata.PackageNotFoundError, InvalidVersion, FileNotFoundError, KeyError):
+        except metadata.PackageNotFoundError, InvalidVersion, FileNotFoundError, KeyError:
             # The package is missing, or an interrupted installation has left no version.
             continue
         if release >= Version(limit).release:

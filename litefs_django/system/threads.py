@@ -1,7 +1,5 @@
 """Daemon threads: loops that survive their errors, and calls that may hang."""
 
-from __future__ import annotations
-
 import logging
 import os
 import threading
@@ -10,11 +8,9 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import Self, TypeVar
+from typing import Self
 
 from litefs_django.system.interrupts import start_thread
-
-T = TypeVar("T")
 
 logger = logging.getLogger(__name__)
 
@@ -101,7 +97,7 @@ def failing_loops() -> list[str]:
     ]
 
 
-def run_in_thread(work: Callable[[], T]) -> Future[T]:
+def run_in_thread[T](work: Callable[[], T]) -> Future[T]:
     """Start `work`. Raise RuntimeError if no thread can be started.
 
     `result(timeout)` of the returned future raises TimeoutError, which is an OSError, if `work` takes longer.
@@ -119,7 +115,7 @@ def run_in_thread(work: Callable[[], T]) -> Future[T]:
     return future
 
 
-def call_for_each(names: Iterable[str], function: Callable[[str], T], timeout: float) -> dict[str, T]:
+def call_for_each[T](names: Iterable[str], function: Callable[[str], T], timeout: float) -> dict[str, T]:
     """Call `function` with all names at once. Return the results by name, without those that took over `timeout` s."""
     deadline = time.monotonic() + timeout
     futures = {name: run_in_thread(partial(function, name)) for name in names}

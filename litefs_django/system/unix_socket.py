@@ -1,7 +1,5 @@
 """Unix sockets that only their owner and root can connect to."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Iterator

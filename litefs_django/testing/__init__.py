@@ -1,7 +1,5 @@
 """Helpers for a site's own tests. They need neither LiteFS nor FUSE. See docs/howto/testing.md."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any

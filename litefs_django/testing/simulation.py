@@ -1,7 +1,5 @@
 """A node's role and its commits, simulated on plain SQLite databases with any ENGINE."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager

@@ -1,7 +1,5 @@
 """`python -m tests.benchmarks NAME [PART ...] [--json]`: measures side by side, and prints a table or JSON."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

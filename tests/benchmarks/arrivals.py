@@ -1,7 +1,5 @@
 """Visitors who arrive at a fixed rate, however long the earlier ones wait."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor

@@ -8,8 +8,6 @@ backup process is suspended, so both sides use the same LiteFS.
 - LITEFS_BENCH_BACKUP_GB: size of the database that they fill, and of a larger one that gets its first backup
 """
 
-from __future__ import annotations
-
 import math
 import multiprocessing
 import os

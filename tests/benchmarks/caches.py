@@ -10,8 +10,6 @@ entries. With "versioned", the key of an entry contains the time of the last cha
 Needs Redis (Debian's package redis-server). LITEFS_BENCH_CHANGES sets the number of changes.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

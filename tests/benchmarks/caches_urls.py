@@ -1,7 +1,5 @@
 """Views that cache articles, with and without a version in the key."""
 
-from __future__ import annotations
-
 import time
 from functools import partial
 from uuid import uuid4

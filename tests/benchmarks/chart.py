@@ -1,7 +1,5 @@
 """Draw the result of `crowd` with `--json`, from stdin, into docs/images."""
 
-from __future__ import annotations
-
 import json
 import sys
 from itertools import product

@@ -8,8 +8,6 @@ Two clusters with the same code can differ a little, so both sides start anew ha
 of pairs of turns. Arguments select interfaces. `same` runs this version on both sides, to show the method's error.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import time

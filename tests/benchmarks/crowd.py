@@ -11,8 +11,6 @@ Run it as root, after `tox run -e deploy --notest`: .tox/deploy/bin/python -m te
 - `slow`: the median time of a small page beside 200 slow uploads and 200 slow downloads, and without them.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json
@@ -189,7 +187,7 @@ def print_table(rows: Sequence[dict[str, Any]]) -> None:
     names = [name for name in rows[0] if name != "steps"]
     lines = [names, *([_cell(row[name]) for name in names] for row in rows)]
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-    print(*("  ".join(map(str.ljust, line, widths)).rstrip() for line in lines), sep="\n", end="\n\n")
+    print(*("  ".join(map(str.ljust, line, widths, strict=True)).rstrip() for line in lines), sep="\n", end="\n\n")
 
 
 def _cell(value: object) -> str:

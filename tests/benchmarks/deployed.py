@@ -19,8 +19,6 @@ need only this version's machines.
 Arguments select parts. LITEFS_BENCH_TURNS is the number of each side's turns.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """The CPU time of deployed machines, by kind of process."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The sites that `deployed` compares, and the requests that `wrk` sends to them."""
 
-from __future__ import annotations
-
 import compileall
 import re
 import tempfile

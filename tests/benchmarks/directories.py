@@ -6,8 +6,6 @@ through the mount is what nginx or `FileResponse(open(...))` does. Each figure i
 lines show the largest resident memory of the directories' process, and its use of a processor while the site is idle.
 """
 
-from __future__ import annotations
-
 import os
 import time
 import urllib.request

@@ -7,8 +7,6 @@ LITEFS_BENCH_PARTS selects some of PARTS, separated by commas. LITEFS_BENCH_ROUN
 LITEFS_BENCH_MINUTES the time with loss, LITEFS_BENCH_MEGABYTES the size of the database to copy.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

@@ -12,8 +12,6 @@ between two renewals of the lease. LITEFS_BENCH_ROUNDS says how often each one h
 `power_cut server_hangs`. With `readers`, eight visitors on the standby request pages that each read for 0.2 s.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import sys

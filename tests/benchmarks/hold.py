@@ -11,8 +11,6 @@ Arguments select parts. LITEFS_BENCH_ROUNDS and LITEFS_BENCH_SECONDS are the num
 LITEFS_BENCH_SYNC_MS makes each sync take that long. LITEFS_BENCH_LAST_RELEASE adds the last release as a side.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections import defaultdict

@@ -6,8 +6,6 @@ processes of a node. The difference is the median of the rounds, with their quar
 `deployed hop` measures the same through Caddy.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from concurrent.futures import ThreadPoolExecutor

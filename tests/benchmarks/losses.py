@@ -14,8 +14,6 @@ cluster: `last_release`, `two_databases`, and `asynchronous`, which shows that t
 LITEFS_BENCH_ROUNDS is the number of failures of each kind, and LITEFS_BENCH_VISITORS replaces the eight.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import sys

@@ -1,7 +1,5 @@
 """The view of the test site with two databases."""
 
-from __future__ import annotations
-
 from django.http import HttpRequest, JsonResponse
 from django.urls import path
 

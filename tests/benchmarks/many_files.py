@@ -8,8 +8,6 @@ TMPDIR needs ten times the size.
 LITEFS_BENCH_FILES has the numbers of files. The part "small" copies files of 1 kB, beside the last release.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

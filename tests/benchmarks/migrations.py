@@ -8,8 +8,6 @@ LITEFS_BENCH_LAST_RELEASE=1 adds a cluster with the last release. Each side must
 rows, and no primary may lose its role.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sqlite3

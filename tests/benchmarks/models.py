@@ -1,7 +1,5 @@
 """The model of the benchmark `caches`."""
 
-from __future__ import annotations
-
 from django.db import models
 
 

@@ -11,8 +11,6 @@ The memory is the peak of the command's own process. LITEFS_BENCH_MB is the size
 LITEFS_BENCH_TURNS the number of turns in `pauses`, which reports their median.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import redirect_stdout

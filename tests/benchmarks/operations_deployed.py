@@ -3,8 +3,6 @@
 The machines are those of the deploy tests. The first has a worker for each core, and the others have one.
 """
 
-from __future__ import annotations
-
 import shutil
 import threading
 import time

@@ -1,7 +1,5 @@
 """The sizes of the sites in `operations`, and the time and memory of a command."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

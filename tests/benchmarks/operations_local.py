@@ -1,7 +1,5 @@
 """The part of `operations` that needs no deployed machines."""
 
-from __future__ import annotations
-
 import sqlite3
 import subprocess
 import sys

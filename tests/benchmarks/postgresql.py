@@ -1,7 +1,5 @@
 """PostgreSQL servers of Debian's package `postgresql`, on loopback or on a simulated network."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import tempfile

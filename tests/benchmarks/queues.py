@@ -9,8 +9,6 @@ command, and with Huey, a task that SIGKILL has interrupted counts as `never`, b
 LITEFS_BENCH_QUEUES selects queues, separated by "/".
 """
 
-from __future__ import annotations
-
 import http.client
 import os
 import shlex

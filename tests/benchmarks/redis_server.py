@@ -1,7 +1,5 @@
 """Redis for benchmarks of what sites use beside the database."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The real clusters on the sides of a comparison, and the machine that they run on."""
 
-from __future__ import annotations
-
 import os
 import platform
 import sqlite3

@@ -12,8 +12,6 @@ the number of failovers of each cluster. LITEFS_BENCH_SYNC_MS is the time of a s
 this machine's own.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import tempfile

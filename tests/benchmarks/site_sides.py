@@ -1,7 +1,5 @@
 """The sides of the benchmark `site`: the same three web servers, each time with another database."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

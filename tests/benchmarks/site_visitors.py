@@ -1,7 +1,5 @@
 """The visitors of the benchmark `site`. They check each response, and remember what they have saved."""
 
-from __future__ import annotations
-
 import random
 import re
 import time

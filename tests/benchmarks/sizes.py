@@ -4,8 +4,6 @@ LITEFS_BENCH_GB says how large the databases are. LZ4 halves their rows. Each da
 disk with the temporary directory.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import subprocess

@@ -7,8 +7,6 @@ A write is examined only if it consists of sectors, but not of whole pages: stop
 too much. So one in 64 of the standby's writes is not delayed. A checkpoint's sync on the mount is delayed twice.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import os

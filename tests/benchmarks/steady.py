@@ -9,8 +9,6 @@ LITEFS_BENCH_MINUTES is the duration.
 A false failover is any lost lease, also if the same node gets the next one, and any handover for a defect.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

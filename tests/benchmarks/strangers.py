@@ -4,8 +4,6 @@ One writer writes on the primary. `lag` is the time until both replicas have a w
 replica whose LiteFS was killed follows the primary again. LITEFS_BENCH_SECONDS sets the length of each phase.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import closing, nullcontext

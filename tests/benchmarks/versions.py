@@ -6,8 +6,6 @@ writes ten times a second. Beside *all*, eight write without a pause. The ratio 
 quartiles. LITEFS_BENCH_SYNC_MS makes each sync take that long. Arguments select parts.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A page that does little else than its queries, beside the views for `Visitor`."""
 
-from __future__ import annotations
-
 from django.db import transaction
 from django.http import HttpRequest, JsonResponse
 from django.urls import path

@@ -4,8 +4,6 @@ Arguments select kinds and interfaces, for example `workers gallery pictures wsg
 worker, without LiteFS. LITEFS_BENCH_SECONDS (1.5) is the length of the traffic, and LITEFS_BENCH_SEED (0) its seed.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A consumer on a replica finds the row that a message announces, also beside a long read."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """litefs_check on the nodes of litefs_run, with a fixed primary. raft/test_raft_check.py has an elected one."""
 
-from __future__ import annotations
-
 import re
 import socket
 from pathlib import Path

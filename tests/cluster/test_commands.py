@@ -1,7 +1,5 @@
 """Management commands that depend on the supervisor, or during which the primary changes."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

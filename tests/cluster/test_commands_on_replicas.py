@@ -1,7 +1,5 @@
 """A command or a script on a replica reads what the primary has, or fails."""
 
-from __future__ import annotations
-
 import sqlite3
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Nodes with a MEDIA_ROOT and without SHARED_DIRECTORIES."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.fixtures import MakeCluster

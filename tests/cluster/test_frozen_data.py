@@ -1,7 +1,5 @@
 """Nodes of this code start on what the clusters of earlier releases have written (tests/released/frozen.py)."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The test harness itself."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.cluster import Cluster

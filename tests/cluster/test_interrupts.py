@@ -1,7 +1,5 @@
 """A signal handler's exception at each point of a write or a read. Afterwards the idle process is in nobody's way."""
 
-from __future__ import annotations
-
 import gc
 import os
 import threading

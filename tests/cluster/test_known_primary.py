@@ -1,7 +1,5 @@
 """A replica knows a fixed primary from its settings, also when LiteFS names none."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -1,7 +1,5 @@
 """The lease process beside a real LiteFS. No lease expires here."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

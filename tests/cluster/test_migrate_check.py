@@ -1,7 +1,5 @@
 """`litefs_migrate --check` compares the nodes of litefs_run."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """A site's code opens NAME with sqlite3, in a process that also has Django's connection."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The app on a LiteFS that the site starts itself, with the static lease of LiteFS's example for Docker."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

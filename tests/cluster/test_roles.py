@@ -1,7 +1,5 @@
 """Connections that stay open when the role changes: reads continue, and writes follow the new role."""
 
-from __future__ import annotations
-
 import itertools
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """litefs_status on the nodes of litefs_run."""
 
-from __future__ import annotations
-
 import re
 import sqlite3
 import threading

@@ -1,7 +1,5 @@
 """Real nodes give the results that `litefs_django.testing` gives in tests/unit/test_testing.py."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

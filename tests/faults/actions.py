@@ -1,7 +1,5 @@
 """Actions on a node that several tests and benchmarks need."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import subprocess

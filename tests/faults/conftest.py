@@ -1,7 +1,5 @@
 """Shared clusters of three hosts with the default lease. Their network and disks can fail."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.faults.rounds import HOSTS

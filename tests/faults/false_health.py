@@ -1,7 +1,5 @@
 """Checks that no node reports a healthy cluster while writes keep failing."""
 
-from __future__ import annotations
-
 from tests.faults.rounds import Round, at_once
 from tests.support.node import Node
 from tests.support.visitor import Outcome, now

@@ -1,7 +1,5 @@
 """The faults of the soak test. Each function causes one on a node, and leaves its end to the round."""
 
-from __future__ import annotations
-
 import math
 import random
 import select

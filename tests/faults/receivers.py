@@ -1,7 +1,5 @@
 """An app that prints the signals it receives."""
 
-from __future__ import annotations
-
 import json
 import os
 from typing import Any

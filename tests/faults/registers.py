@@ -3,8 +3,6 @@
 The history has one JSON object per line, with the fields of `Operation`. `porcupine/` decides if it is linearizable.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

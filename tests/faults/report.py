@@ -1,7 +1,5 @@
 """The table that `tests.faults.soak` prints at the end."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from statistics import median

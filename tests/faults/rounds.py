@@ -1,7 +1,5 @@
 """One round of the soak test or of the table: faults under traffic, their repair, and all checks."""
 
-from __future__ import annotations
-
 import math
 import random
 import shutil
@@ -13,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from tests.faults.registers import Registers, find_not_linearizable, to_lines
 from tests.support.cluster import Cluster
@@ -21,8 +19,6 @@ from tests.support.history import REPLICATION, Disturbance, find_stuck
 from tests.support.node import Node
 from tests.support.traffic import Traffic
 from tests.support.visitor import Outcome, Visit, now
-
-T = TypeVar("T")
 
 # The options of a cluster for all faults.
 HOSTS: dict[str, Any] = {"network": True, "clocks": True, "disks": 128}
@@ -36,7 +32,7 @@ PAUSE = 1.5  # at most between two requests of a visitor
 HOLD = (0.5, 4.0)  # for which a transaction stays open
 
 
-def at_once(calls: Sequence[Callable[[], T]]) -> list[T]:
+def at_once[T](calls: Sequence[Callable[[], T]]) -> list[T]:
     with ThreadPoolExecutor(len(calls)) as pool:
         return [future.result() for future in [pool.submit(call) for call in calls]]
 

@@ -7,8 +7,6 @@ plans, but not their exact timing.
 No fault may lose an acknowledged write, unless SYNCHRONOUS_MODE is off (`--asynchronous`).
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

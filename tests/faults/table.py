@@ -1,7 +1,5 @@
 """The faults of test_table.py: each has a node's role, an end condition, and a limit on the time without writes."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

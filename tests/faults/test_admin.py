@@ -1,7 +1,5 @@
 """The page "LiteFS cluster" in Django's admin, on two nodes that elect their primary: one WSGI server, one ASGI."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing

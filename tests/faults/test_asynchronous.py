@@ -1,7 +1,5 @@
 """Faults without SYNCHRONOUS_MODE, which may lose writes."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """A node that cannot store writes gives up its role, whatever the reason, and the status says what is wrong."""
 
-from __future__ import annotations
-
 import resource
 import signal
 import sqlite3

@@ -1,7 +1,5 @@
 """The guarantees hold while visitors read: LiteFS gets its lock to reconnect, and to change its role."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Clocks that jump forward, run fast or stand still, and an overloaded processor. table.py moves wall clocks."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """More visitors who write than the servers have threads, while nodes do not reach each other."""
 
-from __future__ import annotations
-
 import time
 from functools import partial
 

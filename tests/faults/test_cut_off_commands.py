@@ -1,7 +1,5 @@
 """A command reports no success for changes that the cluster can still lose, also if it only finds them."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`tox run -e example` as a visitor uses it: the buttons of its page, over HTTP."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

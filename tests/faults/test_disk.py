@@ -1,7 +1,5 @@
 """A Raft file that is damaged, or on a full disk."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Nodes in several regions (network.DISTANCES), priorities, and clusters of five."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Files of Raft and of the backup on real disks that are full or lose power. No node runs."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A node with a full disk leaves the primary role to one with free space, and still votes."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import closing
 

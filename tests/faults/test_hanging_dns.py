@@ -1,7 +1,5 @@
 """The nodes know each other by host names, and the resolver stops answering."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 from collections.abc import Iterator

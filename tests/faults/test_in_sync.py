@@ -1,7 +1,5 @@
 """A node without the newest data never becomes the primary by itself, whatever restarts in whatever order."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Iterator

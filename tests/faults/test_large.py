@@ -1,7 +1,5 @@
 """Transactions that take long to write or to send."""
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 import subprocess

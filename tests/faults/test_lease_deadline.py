@@ -1,7 +1,5 @@
 """Renewal and expiry of the lease, measured against the deadline that its holder has."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """A cluster that grows or shrinks while visitors write."""
 
-from __future__ import annotations
-
 import pytest
 
 from litefs_django.cluster.raft.raft_file import RAFT_DIRECTORY, RaftFile

@@ -1,7 +1,5 @@
 """The simulated network, and faults of it that table.py does not have."""
 
-from __future__ import annotations
-
 import socket
 import time
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A commit during a failure of its node waits for its outcome, and a primary of three nodes never saves alone."""
 
-from __future__ import annotations
-
 import random
 import threading
 import time

@@ -3,8 +3,6 @@
 Run these tests alone: another test's new mount namespace would keep a disk mounted.
 """
 
-from __future__ import annotations
-
 import random
 import shutil
 from collections.abc import Sequence

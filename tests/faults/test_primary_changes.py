@@ -1,7 +1,5 @@
 """Changes of the primary in which a node is stopped, killed or suspended."""
 
-from __future__ import annotations
-
 import re
 from contextlib import ExitStack, nullcontext
 

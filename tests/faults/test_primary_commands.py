@@ -1,7 +1,5 @@
 """`--on-primary` commands during failures."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

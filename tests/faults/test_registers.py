@@ -1,7 +1,5 @@
 """Porcupine accepts a correct history of registers, and rejects a lost write and a stale read."""
 
-from __future__ import annotations
-
 from tests.faults.registers import Operation, find_not_linearizable, to_lines
 
 

@@ -1,7 +1,5 @@
 """The refusal of an earlier release's nodes and supervisors. cluster/test_frozen_data.py opens their data."""
 
-from __future__ import annotations
-
 import signal
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Files of RUN_PATH are removed while the node runs."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """Signals of nodes with several worker processes."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

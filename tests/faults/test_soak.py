@@ -1,7 +1,5 @@
 """The soak test and its power cuts."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """litefs_status and litefs_check say which node receives each write, on two nodes with data and a witness."""
 
-from __future__ import annotations
-
 from litefs_django.health.status.collecting import cluster_status
 from tests.support.fixtures import MakeCluster
 from tests.support.health import findings

@@ -1,7 +1,5 @@
 """Limits that the README states beside its guarantees. If one of them is lifted, the README can promise more."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.fixtures import MakeCluster

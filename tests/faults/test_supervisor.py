@@ -1,7 +1,5 @@
 """Times of litefs_run's stops and restarts."""
 
-from __future__ import annotations
-
 import signal
 import time
 

@@ -1,7 +1,5 @@
 """SYNCHRONOUS_MODE: the primary fails while its standby is not ready to take over."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.faults.actions import open_transaction, without_power

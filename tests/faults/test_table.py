@@ -1,7 +1,5 @@
 """Each fault of table.py, as a round of the soak test with little traffic. Replicas run some pages."""
 
-from __future__ import annotations
-
 import math
 import random
 from functools import partial

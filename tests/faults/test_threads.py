@@ -1,7 +1,5 @@
 """Errors in the threads and tasks of running nodes. The unit tests of threads.py check that there are no others."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A site with Sentry and OpenTelemetry, which change forwarded requests, loses its primary."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.fixtures import MakeCluster

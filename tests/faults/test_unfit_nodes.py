@@ -1,7 +1,5 @@
 """A node that cannot serve does not get the primary role, or passes it on."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest

@@ -1,7 +1,5 @@
 """Without SYNCHRONOUS_MODE, the primary dies with transactions that no replica has."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import ExitStack, closing
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Nodes with LiteFS alone and a fixed primary. `bare_cluster` has three."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Aborting a mount is the only way to end a LiteFS that was killed while it waited for a reader's page."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

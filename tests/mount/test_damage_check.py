@@ -1,7 +1,5 @@
 """The check of a database's files while a real LiteFS changes them."""
 
-from __future__ import annotations
-
 import random
 import sqlite3
 import subprocess

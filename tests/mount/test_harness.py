@@ -1,7 +1,5 @@
 """The clusters of the other tests work as documented."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The public functions on real nodes."""
 
-from __future__ import annotations
-
 import json
 
 from tests.support.cluster import Cluster

@@ -1,7 +1,5 @@
 """Files and processes of other users, and missing rights. These tests need root, but no LiteFS."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

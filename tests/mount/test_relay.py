@@ -1,7 +1,5 @@
 """Real LiteFS that replicates through two relays."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

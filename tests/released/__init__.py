@@ -3,8 +3,6 @@
 Their nodes import this module, too. So it imports nothing from litefs_django.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import subprocess
@@ -56,7 +54,7 @@ def is_in_history(release: str) -> bool:
     """Return False in a shallow clone that lacks this release, and without git."""
     try:
         _git("cat-file", "-e", f"{release}^{{commit}}")
-    except (RuntimeError, FileNotFoundError):
+    except RuntimeError, FileNotFoundError:
         return False
     return True
 

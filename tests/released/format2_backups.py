@@ -8,8 +8,6 @@ This lets that release's backup code store generated transactions. The tests gen
     lost/       19 seconds, of which a new primary has only the first four transactions; it writes in the seconds 30-35
 """
 
-from __future__ import annotations
-
 import os
 import pickle
 import subprocess

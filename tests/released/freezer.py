@@ -5,8 +5,6 @@
 This needs git's history and FUSE. The formats 1 to 6 also need aiohttp, and format 7 needs mfusepy.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

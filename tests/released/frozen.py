@@ -8,8 +8,6 @@ An archive has each of these that its format has: rows, a session, a partly appl
 a shared directory, the ids of forwarded requests, and a backup with two histories. One replica lags behind.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import sqlite3

@@ -1,7 +1,5 @@
 """The URLs of a frozen site that has uploads."""
 
-from __future__ import annotations
-
 from django.urls import path
 
 from litefs_django.files.views import serve

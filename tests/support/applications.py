@@ -1,7 +1,5 @@
 """Small applications that the tests run under litefs_run."""
 
-from __future__ import annotations
-
 import re
 import sys
 

@@ -1,7 +1,5 @@
 """A node's backup, and rows to find in it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from tempfile import TemporaryDirectory
 

@@ -1,7 +1,5 @@
 """A node on a site's own LiteFS. It starts in a tenth of a second, and nothing restarts a LiteFS that was killed."""
 
-from __future__ import annotations
-
 import os
 import signal
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Change the clocks of nodes (clock.c)."""
 
-from __future__ import annotations
-
 import shutil
 import struct
 import subprocess

@@ -1,7 +1,5 @@
 """Real nodes on this machine. Each method waits for a state; after a timeout, its error shows the nodes' output."""
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from collections.abc import Callable, Mapping, Sequence
@@ -10,7 +8,7 @@ from copy import deepcopy
 from functools import partial
 from itertools import groupby
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from litefs_django.cluster.peers.control import ask
 from litefs_django.litefs.api import LiteFSClient
@@ -24,8 +22,6 @@ from tests.support.network import Network
 from tests.support.node import DATABASE, Node
 from tests.support.processes import wait_for_nodes
 from tests.support.project.prepare import prepared_database
-
-T = TypeVar("T")
 
 _RETRY = re.compile(r"^litefs \| .*(retrying|existing primary found)")
 
@@ -234,7 +230,7 @@ class Cluster(CleanedUp):
 
     # Waiting. Pass `among` while a node is paused or cut off.
 
-    def wait_for(self, condition: Callable[[], T], what: str | Callable[[], str], timeout: float = 100.0) -> T:
+    def wait_for[T](self, condition: Callable[[], T], what: str | Callable[[], str], timeout: float = 100.0) -> T:
         return wait_for_nodes(condition, what, timeout, self.output)
 
     def _only_primary(self, among: Sequence[Node]) -> list[Node]:

@@ -1,7 +1,5 @@
 """Management commands for tests that need more than `Node.run_command`: stderr apart, input, or signals."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Django on any node of a cluster, in this process or another."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A real Consul, with one agent per cluster."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Ways to damage a node's copy of a database, and waits for its repair."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections.abc import Callable, Iterator

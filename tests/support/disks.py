@@ -1,7 +1,5 @@
 """Disks that can hang or lose power: ext4 on a loop device. Only root may mount them."""
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import os

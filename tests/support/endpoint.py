@@ -1,7 +1,5 @@
 """HTTP requests to a node or a proxy."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from contextlib import closing, suppress

@@ -1,7 +1,5 @@
 """Fixtures for tests on real nodes."""
 
-from __future__ import annotations
-
 import sqlite3
 import subprocess
 from collections.abc import Callable, Generator, Iterator

@@ -7,8 +7,6 @@ does every process that it starts: nothing of the code under test is shared or s
 With `FORKED` in its environment, any Python command is a fork, and so are the Django processes that it starts.
 """
 
-from __future__ import annotations
-
 import atexit
 import ctypes
 import faulthandler

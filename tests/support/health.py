@@ -1,7 +1,5 @@
 """The health of a cluster, as a node sees it."""
 
-from __future__ import annotations
-
 import json
 import time
 

@@ -1,7 +1,5 @@
 """Checks of visits against the rows that exist at the end: which errors, losses and old reads a fault excuses."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Raises an exception at one point after another, as a signal handler would."""
 
-from __future__ import annotations
-
 import gc
 import sys
 from collections.abc import Callable, Iterator

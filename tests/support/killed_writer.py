@@ -4,8 +4,6 @@ It prints the name of each tag that was acknowledged. After COMMITS commits, it 
 of the next one.
 """
 
-from __future__ import annotations
-
 import ctypes
 import itertools
 import mmap

@@ -3,8 +3,6 @@
 The authors a0, a1, ... have one book each, whose title is the author's name. There are two tags.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager

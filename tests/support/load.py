@@ -1,7 +1,5 @@
 """Processes that write on their own node whatever its role, and the outcome of each row."""
 
-from __future__ import annotations
-
 import itertools
 import signal
 import subprocess

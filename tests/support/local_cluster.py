@@ -1,7 +1,5 @@
 """Runs litefs_local in a project, as its owner does."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """The writer lock and the commit lock of a connection's database, seen from another holder."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path

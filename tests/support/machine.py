@@ -1,7 +1,5 @@
 """What this machine can do for the tests, and what they have left behind on it."""
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import os
@@ -16,15 +14,13 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from itertools import cycle
 from pathlib import Path
-from typing import Self, TypeVar
+from typing import Self
 
 import psutil
 
 from litefs_django.litefs.install import binary, build
 from litefs_django.system.errors import BinaryError
 from litefs_django.system.mount_table import abort, is_mounted
-
-T = TypeVar("T")
 
 ROOT = Path(__file__).parents[2]
 SECRET = "of the tests, and long enough to be one"
@@ -267,7 +263,7 @@ def suspend(pid: int) -> None:
     wait_until(lambda: not any(map(is_running, Path(f"/proc/{pid}/task").glob("*"))), f"process {pid} has stopped")
 
 
-def wait_until(
+def wait_until[T](
     condition: Callable[[], T],
     what: str | Callable[[], str],
     *,

@@ -1,7 +1,5 @@
 """Reads the sections and code blocks of a Markdown page."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from markdown_it import MarkdownIt

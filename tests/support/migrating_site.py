@@ -1,7 +1,5 @@
 """A project on two plain SQLite files, whose migrations a test writes."""
 
-from __future__ import annotations
-
 import json
 import os
 import pickle

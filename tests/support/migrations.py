@@ -1,7 +1,5 @@
 """Migrations that fail, or that wait in the middle."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.support.machine import ROOT

@@ -1,7 +1,5 @@
 """BIND as the DNS provider of one zone, with RFC 2136. Start it only in a network namespace without a way out."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.support.requirements import require_program

@@ -1,7 +1,5 @@
 """Hosts on a network whose links a test can cut, delay and make lossy."""
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

@@ -1,7 +1,5 @@
 """A node with the test project, under a real `manage.py litefs_run`."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

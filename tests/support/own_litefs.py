@@ -1,7 +1,5 @@
 """Nodes of a site that has its own litefs.yml, and lists no nodes in its settings."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Mapping
 from typing import Any

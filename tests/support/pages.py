@@ -1,7 +1,5 @@
 """Requests to the views in project/views.py."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Plain SQLite files, as in a project without LiteFS."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The processes of one node, and their output."""
 
-from __future__ import annotations
-
 import random
 import re
 import signal
@@ -10,14 +8,12 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import psutil
 
 from litefs_django.system.errors import MountError
 from tests.support.machine import suspend, wait_until
-
-T = TypeVar("T")
 
 # The format of litefs_run's log (supervisor/processes/output.py). The rest of a line is its source and its text.
 LOGGED = re.compile(r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{3}[+-]\d\d:\d\d [A-Z]+ \S+ (?=[\w-]+ \| )")
@@ -37,7 +33,7 @@ def is_alive(process: psutil.Process) -> bool:
     return False
 
 
-def wait_for_nodes(
+def wait_for_nodes[T](
     condition: Callable[[], T], what: str | Callable[[], str], timeout: float, output: Callable[[], str]
 ) -> T:
     """Return the first true value of `condition`. A mount that does not answer yet counts as false."""
@@ -117,7 +113,7 @@ class Processes:
         """Return the log messages of Django and litefs_django in the application."""
         return [line.removeprefix("app | ") for line in self.lines if line.startswith(("LOG ", "app | LOG "))]
 
-    def wait_for(self, condition: Callable[[], T], what: str, timeout: float = 100.0) -> T:
+    def wait_for[T](self, condition: Callable[[], T], what: str, timeout: float = 100.0) -> T:
         return wait_for_nodes(condition, what, timeout, self.output)
 
     def wait_for_line(self, text: str, count: int = 1, timeout: float = 100.0) -> str:

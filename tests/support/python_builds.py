@@ -3,8 +3,6 @@
 They test how a Python is chosen and installed, and not uv's own builds.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import platform

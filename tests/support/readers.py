@@ -1,7 +1,5 @@
 """Visitors on ordinary pages, whose reads overlap: LiteFS finds no moment without one unless new reads wait."""
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Sequence
@@ -74,7 +72,7 @@ class Readers(CleanedUp):
             began = now()
             try:
                 status = endpoint.fetch("GET", path, timeout=TIMEOUT).status
-            except (OSError, HTTPException):
+            except OSError, HTTPException:
                 status = None
             self.pages.append(Page(endpoint.name, began, now(), status))
             if status != 200:

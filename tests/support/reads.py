@@ -1,7 +1,5 @@
 """Every kind of query, and other statements that a replica must allow, as functions of a connection to a library."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import closing

@@ -4,8 +4,6 @@ The process reads commands from stdin: `holder NAME` sets the holder of the leas
 member. It answers each command with its local addresses as JSON.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess
@@ -97,7 +95,7 @@ def _closing(serve: Serve) -> Serve:
     async def run(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
             await serve(reader, writer)
-        except (OSError, asyncio.CancelledError):
+        except OSError, asyncio.CancelledError:
             pass
         finally:
             writer.transport.abort() if writer.is_closing() else writer.close()

@@ -1,7 +1,5 @@
 """Skips tests for which this machine lacks something. LITEFS_TEST_NO_SKIPS=1 makes that a failure (verdicts.py)."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

@@ -5,8 +5,6 @@
 Exits with 1 if a mistake is not found. To save time, only the test files that a mistake names are run.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """A mock of an outside service, such as a payment provider. No rollback takes its calls back."""
 
-from __future__ import annotations
-
 import threading
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Finds what a process changes in the standard library. Call `start` before any other package is imported."""
 
-from __future__ import annotations
-
 import inspect
 import pkgutil
 import re
@@ -93,7 +91,7 @@ def _is_own_state(owner: Any, name: str, value: object, previous: object) -> boo
         return True
     try:
         source = inspect.getsource(owner)
-    except (OSError, TypeError):  # it is written in C
+    except OSError, TypeError:  # it is written in C
         return False
     return re.search(rf"^ +global .*\b{name}\b", source, re.MULTILINE) is not None
 

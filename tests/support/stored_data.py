@@ -3,8 +3,6 @@
 Arguments: `store NAME`, or `show`, which prints JSON. With `run`, it runs the tasks that are due first.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

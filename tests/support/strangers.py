@@ -5,8 +5,6 @@
 It prints the number of connections at the end.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 import subprocess

@@ -1,7 +1,5 @@
 """What the supervisor tells connections about its node, without a supervisor."""
 
-from __future__ import annotations
-
 import threading
 from contextlib import closing
 

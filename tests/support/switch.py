@@ -8,8 +8,6 @@ It prints the file descriptors of the namespaces. Then it reads faults from stdi
 A line with the key "rate" limits one host.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import heapq

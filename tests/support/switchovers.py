@@ -1,7 +1,5 @@
 """Checks of switchovers."""
 
-from __future__ import annotations
-
 from litefs_django.system.file_lock import commit_lock_path
 from tests.support.cluster import Cluster
 from tests.support.locks import held

@@ -1,7 +1,5 @@
 """Writes through the backend in the test's own process. The test needs `pytest.mark.django_db(databases=[])`."""
 
-from __future__ import annotations
-
 from contextlib import closing
 
 from tests.support.cluster import Cluster

@@ -6,8 +6,6 @@ with Traffic(cluster.nodes) as traffic:
 traffic.check(cluster)
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

@@ -1,7 +1,5 @@
 """Parameters that move one variant of a test to a longer run. tests/README.md describes the markers."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -4,21 +4,16 @@ Only a test that has raised MachineTooSlow, and nothing else, runs again (`only_
 LITEFS_TEST_NO_SKIPS=1, a skipped test fails. The summary names the versions for which the verdicts hold.
 """
 
-from __future__ import annotations
-
 import faulthandler
 import os
 import platform
 import sqlite3
 import sys
 from collections.abc import Generator
-from typing import TypeVar
 
 import django
 import pytest
 from _pytest.faulthandler import fault_handler_stderr_fd_key
-
-Report = TypeVar("Report", pytest.TestReport, pytest.CollectReport)
 
 
 class MachineTooSlow(Exception):
@@ -48,7 +43,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_call() -> Generator[None, None, None]:
+def pytest_runtest_call() -> Generator[None]:
     try:
         yield
         if _delays:
@@ -70,7 +65,7 @@ def pytest_make_collect_report() -> Generator[None, pytest.CollectReport, pytest
     return _without_skip((yield))
 
 
-def _without_skip(report: Report) -> Report:
+def _without_skip[Report: (pytest.TestReport, pytest.CollectReport)](report: Report) -> Report:
     if report.skipped and isinstance(report.longrepr, tuple) and os.environ.get("LITEFS_TEST_NO_SKIPS") == "1":
         report.outcome = "failed"
         report.longrepr = f"LITEFS_TEST_NO_SKIPS=1 allows no skip. {report.longrepr[2]}"

@@ -1,7 +1,5 @@
 """A client with cookies, which records the outcome of its requests."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import time

@@ -3,8 +3,6 @@
 `python -m tests.support.writers LOG PAUSE NODE ...`, each NODE being its LITEFS as JSON.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -1,7 +1,5 @@
 """Settings for tests of the system checks, and helpers to run the checks."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

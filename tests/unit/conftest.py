@@ -1,7 +1,5 @@
 """Runs tests that are coroutine functions."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import threading

@@ -1,7 +1,5 @@
 """The fixture `django_db_setup` for modules that need a database. Import it there."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """A Django project for the unit tests: its databases are in memory, nothing is mounted."""
 
-from __future__ import annotations
-
 SECRET_KEY = "only for tests"
 INSTALLED_APPS = [
     "django.contrib.admin",

@@ -1,7 +1,5 @@
 """An event loop that does not wait. A test module uses it by importing `runner`."""
 
-from __future__ import annotations
-
 import asyncio
 import selectors
 from collections.abc import Iterator

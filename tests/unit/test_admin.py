@@ -1,7 +1,5 @@
 """The page "LiteFS cluster" with made-up states of the cluster. tests/faults/test_admin.py uses real nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """tests/cluster/forwarding/test_cache.py counts on several nodes."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from datetime import UTC, datetime

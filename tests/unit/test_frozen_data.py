@@ -1,7 +1,5 @@
 """The frozen data of each format (tests/released/frozen.py), read without nodes."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Huey's queue in the site's database. tests/benchmarks/queues.py tries it on a cluster."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """node.primary() with Raft. With real LiteFS: tests/cluster/raft/test_raft.py."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 

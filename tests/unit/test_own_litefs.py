@@ -1,7 +1,5 @@
 """Mistakes on a site's own LiteFS. tests/cluster/test_own_litefs.py has those that need a real one."""
 
-from __future__ import annotations
-
 import sqlite3
 from functools import partial
 from pathlib import Path

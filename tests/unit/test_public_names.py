@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import json
 import pickle
 import subprocess
@@ -63,7 +61,7 @@ def test_unknown_name() -> None:
 def test_package_imports_no_other_module() -> None:
     """The supervisor imports the package and must not load Django."""
     modules = modules_after("import litefs_django; seen = set(sys.modules)")
-    assert modules - {"__future__"} == {"litefs_django", "litefs_django.version"}
+    assert modules == {"litefs_django", "litefs_django.version"}
 
 
 def test_names_are_imported_lazily() -> None:

@@ -1,7 +1,5 @@
 """Signals for each change of state. With real nodes: tests/faults/test_signals.py."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`litefs_django.testing`. tests/cluster/test_testing_helpers.py runs the same cases on real nodes."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Copy the uploaded files to the app litefs_django.files."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.db import migrations

@@ -5,8 +5,6 @@ opened by Python processes. This file closes those of a node that is cut off, an
 A node is cut off while the directory CUT_OFF contains a file with its name.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

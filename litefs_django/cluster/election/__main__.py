@@ -1,7 +1,5 @@
 """`python -m litefs_django.cluster.election CONFIG_FILE` runs the lease process of one node."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -10,8 +10,6 @@ Each time LiteFS asks for the free lease, lease.py calls these methods in this o
 Only step 2 refuses for good. The others refuse for a limited time, and LiteFS asks again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection

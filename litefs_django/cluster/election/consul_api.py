@@ -15,8 +15,6 @@ There are more requests, for this node's supervisor:
   (CLOCK_BOOTTIME in ns), because then the supervisor may have started the next LiteFS.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import uuid

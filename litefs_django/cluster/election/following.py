@@ -1,7 +1,5 @@
 """Decides when this node's LiteFS may replicate from the primary, and tells how far it has replicated."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from litefs_django.cluster.election.process_config import LeaseProcessConfig
@@ -93,5 +91,5 @@ class Following:
         """Return any node's positions; None if it does not answer, or cannot become the primary. Blocks."""
         try:
             return self._nodes.client(node, _CANDIDATE_TIMEOUT).candidate_positions()
-        except (KeyError, LiteFSApiError):
+        except KeyError, LiteFSApiError:
             return None

@@ -1,7 +1,5 @@
 """A small HTTP/1.1 server for this node's LiteFS and supervisor."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

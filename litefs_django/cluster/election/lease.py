@@ -18,8 +18,6 @@ A session goes through these states on this node:
 Other requests and changes of the state can run at each `await`, so the code checks the session again afterwards.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """Decides how urgently this node's LiteFS needs its lock (replication/DESIGN.md, "Readers make room")."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from pathlib import Path

@@ -4,8 +4,6 @@ The host of a virtual machine can pause it, with all its clocks. When it resumes
 the other nodes may have a new primary. But they have closed their connections to it (connections.SILENCE).
 """
 
-from __future__ import annotations
-
 from litefs_django.cluster.election.lease import LeaseService
 from litefs_django.cluster.raft.local_member import LocalMember, now
 

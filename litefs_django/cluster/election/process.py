@@ -1,7 +1,5 @@
 """The lease process: Raft, Consul's API and the relay in one event loop. It ends if one of them fails."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -1,7 +1,5 @@
 """Configuration of the lease process, which the supervisor passes in a file."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path

@@ -4,8 +4,6 @@ An https URL may have a certificate that is derived from SECRET, and may ask for
 private addresses, because forwarded requests contain pages, passwords and cookies.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Each SECRET is a certificate authority whose key is derived from it, so nodes ne
 never expire: a wrong clock must not stop the replication. To revoke them, change the secret.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from functools import lru_cache

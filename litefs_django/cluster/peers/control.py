@@ -13,8 +13,6 @@ stopped. Supervisors also ask each other, through the relays. They mark a `promo
 it is not forwarded again. Unless it is `automatic`, the new primary then gets `keep_role`.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import logging
@@ -148,7 +146,7 @@ def _read_request(client: socket.socket) -> Mapping[str, Any]:
         raise SupervisorError(f"User {user} has no access to this litefs_run.")
     try:
         request = json.loads(line)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         request = None
     if not isinstance(request, dict):
         raise SupervisorError("A request must be a JSON object on one line.")
@@ -212,7 +210,7 @@ def ask(
     try:
         with closing(unix_socket.connect(path, timeout)) as server:
             return _send_request(server, {"request": request, **arguments}, report)
-    except (FileNotFoundError, ConnectionRefusedError):
+    except FileNotFoundError, ConnectionRefusedError:
         raise SupervisorError(
             f"litefs_run is not running on this node ({path} does not answer). Run this command on a node where it is, "
             "with that node's settings."

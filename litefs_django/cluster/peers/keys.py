@@ -1,7 +1,5 @@
 """Keys derived from SECRET, one per purpose."""
 
-from __future__ import annotations
-
 import hmac
 
 

@@ -1,7 +1,5 @@
 """The cluster's nodes as this node reaches them, and their state."""
 
-from __future__ import annotations
-
 import ssl
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence

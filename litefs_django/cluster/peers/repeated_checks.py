@@ -1,7 +1,5 @@
 """Regular requests to a node's URL. They reuse connections, because a TLS handshake costs more than a request."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections import deque

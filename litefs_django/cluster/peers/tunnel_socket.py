@@ -1,7 +1,5 @@
 """The Unix socket through which a replica's application reaches that of a far primary (replication/tunnel.py)."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import dataclass
 from functools import lru_cache

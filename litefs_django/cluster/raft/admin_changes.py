@@ -1,7 +1,5 @@
 """The changes that an admin can request: of the member list, and of the nodes that may become the primary."""
 
-from __future__ import annotations
-
 from litefs_django.cluster.raft.lease_status import ChangeResult, ChangeStatus
 from litefs_django.cluster.raft.local_member import LocalMember
 from litefs_django.cluster.raft.rules.member_list import MemberList

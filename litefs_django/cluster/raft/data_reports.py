@@ -4,8 +4,6 @@ The *record* names the nodes that may become the primary (rules/in_sync.py). It 
 restart of all nodes loses that state. So each node also stores the record, and reports it in its hello.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from time import monotonic
 from typing import NamedTuple

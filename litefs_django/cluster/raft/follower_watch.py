@@ -1,7 +1,5 @@
 """Measures on the primary how many seconds each replica is behind."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection, Mapping
 from pathlib import Path

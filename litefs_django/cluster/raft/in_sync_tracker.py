@@ -1,7 +1,5 @@
 """Keeps the record of the in-sync nodes (in_sync.py): stores it on each node, and updates it on the primary."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -4,8 +4,6 @@ Each renewal of the lease passes the leader. If that is another node, its failur
 (DESIGN.md, "The leader").
 """
 
-from __future__ import annotations
-
 from litefs_django.cluster.raft.member_protocol import Member
 from litefs_django.cluster.raft.pysyncobj_adapter.replicated_log import ReplicatedLog
 from litefs_django.cluster.raft.rules.layout import Layout

@@ -1,7 +1,5 @@
 """The lease process's answers to its supervisor: its status, and the result of an admin's change."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum

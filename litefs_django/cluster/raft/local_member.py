@@ -25,8 +25,6 @@ A node goes through these states:
 DESIGN.md explains why these rules are safe.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection
 from pathlib import Path
 from time import monotonic

@@ -1,7 +1,5 @@
 """The attributes of LocalMember that its parts use. The parts cannot import that class, because it imports them."""
 
-from __future__ import annotations
-
 from typing import Protocol
 
 from litefs_django.cluster.raft.links.connections import NodeConnections

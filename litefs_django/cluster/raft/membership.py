@@ -14,8 +14,6 @@ A fixed primary is the only member. That list comes from the settings, and is ne
 replaces a stored one, so that all nodes become members if they elect their primary again.
 """
 
-from __future__ import annotations
-
 import logging
 from dataclasses import asdict, replace
 from functools import partial

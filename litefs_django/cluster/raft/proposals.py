@@ -1,7 +1,5 @@
 """Propose Raft commands from the event loop, and wait for their results."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 

@@ -1,7 +1,5 @@
 """The Raft file: term, vote, member list and LiteFS's cluster id. The log is in memory only (DESIGN.md)."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from dataclasses import asdict, dataclass, replace

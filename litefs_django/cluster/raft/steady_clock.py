@@ -1,7 +1,5 @@
 """A clock without jumps, for timers that must never end early (DESIGN.md, "Clocks")."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 

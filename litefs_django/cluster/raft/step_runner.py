@@ -1,7 +1,5 @@
 """Runs Raft's steps when a message or a command arrives, or when a timer is due (DESIGN.md, "Steps")."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

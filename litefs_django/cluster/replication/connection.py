@@ -1,7 +1,5 @@
 """The connections of the relay, as asyncio's streams: opens them, forwards their data, and closes them."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import socket

@@ -1,7 +1,5 @@
 """A thread that reads LiteFS's events (`GET /events`), and records them in PendingTransactions."""
 
-from __future__ import annotations
-
 import json
 import socket
 import threading

@@ -3,8 +3,6 @@
 Otherwise that replica would be ahead, and LiteFS would replace its whole database (DESIGN.md, "A replica is ahead").
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """The relay's connections to the LiteFS of its own node."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 
@@ -72,7 +70,7 @@ class LocalLiteFS:
                 async with asyncio.timeout(self._silence / 2):
                     with await self._request(b"GET /info") as litefs:
                         await litefs.reader.readexactly(1)
-            except (OSError, EOFError):
+            except OSError, EOFError:
                 # Data may have arrived during the request.
                 async with asyncio.timeout(0):
                     return await reader.read(size)

@@ -4,8 +4,6 @@ After each lost stream, and after each loss of the lease, LiteFS needs its lock 
 it neither asks for the lease nor follows a primary, and logs nothing (v0.5.14, store.go: monitorLease, Recover).
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

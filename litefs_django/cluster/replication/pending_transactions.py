@@ -1,7 +1,5 @@
 """Records in the node file when a replica's LiteFS began to need its lock, so that new reads wait (DESIGN.md)."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from enum import Enum, auto

@@ -10,8 +10,6 @@ A stream passes two relays, and each has an *asking* and an *answering* connecti
     on the holder:    the replica's relay (asking) --> `_serve_as_holder` --> its LiteFS (answering)
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging
@@ -219,7 +217,7 @@ class Relay:
                 await self.serve_raft(peer.node, peer.reader, peer.writer)
             elif protocol in self._handlers:
                 await self._handlers[protocol](peer)
-        except (OSError, ValueError, LookupError, TypeError, EOFError, asyncio.LimitOverrunError):
+        except OSError, ValueError, LookupError, TypeError, EOFError, asyncio.LimitOverrunError:
             # The request is invalid, or the connection is lost.
             pass
         finally:
@@ -252,7 +250,7 @@ class Relay:
             if first_message:
                 self._warn("Refused a connection from %s. SECRET must be the same on all nodes.", address)
                 accepted.send(_ACCESS_DENIED)
-        except (OSError, asyncio.CancelledError):
+        except OSError, asyncio.CancelledError:
             # Also after a cancellation, so that the caller closes the socket.
             pass
         finally:
@@ -398,7 +396,7 @@ class Relay:
             self._warn("Cut a stream from %s: no response for %g s.", name, self.silence)
         except* _StreamEndedError:
             pass
-        except* (OSError, EOFError):
+        except* OSError, EOFError:
             pass  # one side has disconnected
 
     async def _pump(self, source: Connection, sink: Connection) -> None:

@@ -1,7 +1,5 @@
 """Connections to far nodes that are opened before they are needed: TCP and TLS take a round trip each."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial

@@ -4,8 +4,6 @@ The data is HTTP/2 without TLS (RFC 9113). The body of a response consists of Li
 LTX file in chunks (LiteFS v0.5.14: client.go, internal/chunk; ltx v0.3: Header, Trailer).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 
 from litefs_django.litefs.positions import Position
@@ -35,7 +33,7 @@ _CHECKSUM = slice(0, 8)
 WINDOW = 4 << 20
 
 # Yields the number of bytes that it needs next.
-_Reader = Generator[int, bytes, None]
+_Reader = Generator[int, bytes]
 
 
 class ResponseObserver:
@@ -138,7 +136,7 @@ class _Body:
             at += len(part)
             try:
                 self._needs = self._reader.send(part)
-            except (StopIteration, UnicodeDecodeError):
+            except StopIteration, UnicodeDecodeError:
                 self._reader = None
         if self._reader is None:
             buffer.clear()

@@ -1,7 +1,5 @@
 """Carries forwarded requests to the server of a far primary in one round trip (DESIGN.md, "The tunnel")."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

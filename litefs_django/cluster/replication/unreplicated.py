@@ -15,8 +15,6 @@ database, and are not reported. `set_aside` moves their files into a directory t
     unreplicated/db.sqlite3/unacknowledged/0000000000000041-0000000000000041.18f2c5d07a31e6b8.unacknowledged.ltx
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -11,8 +11,6 @@ The node also stores which grant it followed last. After a restart under the sam
 A new node creates the file `incomplete`, and deletes it once its databases are copies of the primary's.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging
@@ -20,7 +18,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from litefs_django.cluster.peers.peers import Peers
 from litefs_django.cluster.raft.raft_file import INCOMPLETE
@@ -35,7 +33,6 @@ from litefs_django.system.paths import exists
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 OWN_START = "own_start.json"
 FOLLOWED = "followed.json"
@@ -160,7 +157,7 @@ class UnreplicatedSaver:
                 await asyncio.sleep(pause)
                 pause = min(2 * pause, _MAX_RETRY)
 
-    def _on_disk(self, work: Callable[..., T], *args: Any) -> asyncio.Future[T]:
+    def _on_disk[T](self, work: Callable[..., T], *args: Any) -> asyncio.Future[T]:
         return asyncio.get_running_loop().run_in_executor(self._disk, work, *args)
 
     def _save(self, lease: HeldLease, starts: tuple[StartPositions, ...]) -> list[Path]:
@@ -247,7 +244,7 @@ class UnreplicatedSaver:
         try:
             content = json.loads(self._followed.read_text("utf-8"))
             return dict(content) if content["version"] == VERSION else {}
-        except (OSError, ValueError, LookupError, TypeError):
+        except OSError, ValueError, LookupError, TypeError:
             return {}
 
     async def _compare(self, holder: str) -> None:
@@ -299,7 +296,7 @@ class UnreplicatedSaver:
                 elif there[name].txid >= txid:
                     # This is the first target, or no file has shown the last one: a snapshot may have skipped it.
                     targets[name] = there[name]
-        except (LiteFSApiError, OSError):
+        except LiteFSApiError, OSError:
             return False
         return copies >= there.keys()
 

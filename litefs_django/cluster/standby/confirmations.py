@@ -1,7 +1,5 @@
 """Decides on the primary which commits may be acknowledged. DESIGN.md has the rules that the comments name."""
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

@@ -3,8 +3,6 @@
 The lease process publishes the result in a file in RUN_PATH. The application's commits wait for it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os
@@ -82,7 +80,7 @@ def read_outcomes(run_path: Path) -> dict[int, GrantOutcome]:
     """Return the outcomes by `grant_id`; none if the file is missing or unreadable."""
     try:
         return msgspec.json.decode((run_path / NAME).read_bytes(), type=dict[int, GrantOutcome])
-    except (OSError, msgspec.MsgspecError):
+    except OSError, msgspec.MsgspecError:
         return {}
 
 

@@ -11,8 +11,6 @@ A *stream* is one response of the primary's LiteFS. Only the newest one counts, 
 A stream can end while the thread works for it. So each callback of the thread checks that its stream is still current.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -15,8 +15,6 @@ The file is in RUN_PATH. It has these words (ipc/shared_words.py):
 After the primary has lost the lease, the words remain until its next grant, because they are still true.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import suppress

@@ -3,8 +3,6 @@
 If LiteFS has lost some in a restart, `replay` applies them from the spool before this node becomes the primary.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time

@@ -4,8 +4,6 @@ The *record* (`InSync`) names the nodes that may become the next primary: this o
 the record, and confirmations.py makes commits wait for the nodes in it. DESIGN.md has the rules that the comments name.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

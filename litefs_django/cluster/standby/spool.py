@@ -11,8 +11,6 @@ A disk writes a sector completely or not at all. So a write that is cut off leav
 Everything else is damage (DESIGN.md, "A damaged spool").
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import logging

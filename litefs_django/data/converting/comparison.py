@@ -1,7 +1,5 @@
 """Compares a table of both databases. It reads them as the site does: through the ORM, but without managers."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Callable
 from contextlib import suppress
@@ -49,7 +47,7 @@ def compare_values(old: BaseDatabaseWrapper, table: Table, other_alias: str) -> 
             try:
                 before, after = (_values(side.filter(pk__in=keys), names) for side in sides)
                 by_key = {row[0]: row for row in after}
-                is_same = all(all(map(_is_same, row, by_key[row[0]])) for row in before)
+                is_same = all(all(map(_is_same, row, by_key[row[0]], strict=True)) for row in before)
             except Exception as error:
                 _raise_unless_from_value(error)
                 is_same = False

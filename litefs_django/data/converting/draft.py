@@ -1,7 +1,5 @@
 """Keeps the new database under a temporary name until it is complete, so that no site can start with a part of it."""
 
-from __future__ import annotations
-
 import glob
 import os
 import shutil

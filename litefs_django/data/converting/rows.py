@@ -1,7 +1,5 @@
 """Copies the rows and the sequence of a table with SQL."""
 
-from __future__ import annotations
-
 import json
 import math
 import sqlite3
@@ -153,7 +151,7 @@ def _field_type(field: Any) -> str:
     return _field_type(field.target_field) if field.is_relation else str(field.get_internal_type())
 
 
-def _read(old: Any, table: Table, columns: list[str]) -> Generator[Row, None, None]:
+def _read(old: Any, table: Table, columns: list[str]) -> Generator[Row]:
     """Yield these columns of each row in the old database."""
     names = ", ".join(old.ops.quote_name(table.old_columns[column]) for column in columns)
     # Django's cursor for MySQL would load the whole table.

@@ -1,7 +1,5 @@
 """Runs the steps of a move in their order, and names the step in which an error occurs."""
 
-from __future__ import annotations
-
 import sqlite3
 from typing import Any, NamedTuple
 
@@ -95,7 +93,7 @@ def _copy_table(old: BaseDatabaseWrapper, table: Table) -> None:
                 with old.cursor() as cursor:
                     cursor.execute("SET LOCAL row_security = off")  # a policy that hides rows becomes an error
             copy_rows(old, table)
-    except (DataError, ValueError):  # such as the date "infinity"; the driver does not name the row
+    except DataError, ValueError:  # such as the date "infinity"; the driver does not name the row
         if table.model:
             old.close()  # the driver may be in the middle of a result
             # Comparing the old table with itself reads each value, and raises ChangedValueError for the unreadable one.

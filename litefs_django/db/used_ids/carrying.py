@@ -1,7 +1,5 @@
 """Carries the used ids and upload names from a newer state of a database into the copy that replaces it."""
 
-from __future__ import annotations
-
 import inspect
 import sqlite3
 from collections.abc import Iterator

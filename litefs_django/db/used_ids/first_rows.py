@@ -16,8 +16,6 @@ a row with _USED.
 All cursors here take Django's placeholders.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

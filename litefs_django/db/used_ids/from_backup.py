@@ -1,7 +1,5 @@
 """Takes the used ids and upload names from the backup, if no node has the database. Needs the extra "backup"."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from litefs_django.backup.errors import DamagedBackup, NotInBackup

@@ -1,7 +1,5 @@
 """Keeps the used ids and upload names while migrations drop, rename and create tables."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager

@@ -1,7 +1,5 @@
 """The last id of each AUTOINCREMENT table. All cursors here take Django's placeholders."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

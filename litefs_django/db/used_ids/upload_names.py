@@ -1,7 +1,5 @@
 """The names that uploads have used. Plain SQL, because the app litefs_django.files may not be installed."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Set
 from typing import Any

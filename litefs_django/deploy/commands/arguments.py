@@ -3,8 +3,6 @@
 dispatch.py has their functions. This module imports none of them, because each `--task` builds the parser, too.
 """
 
-from __future__ import annotations
-
 import re
 from argparse import REMAINDER, SUPPRESS, ArgumentParser, BooleanOptionalAction, Namespace, RawDescriptionHelpFormatter
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Chooses the site's Python and packages for its machines, starting from the deployed versions."""
 
-from __future__ import annotations
-
 import json
 import platform
 

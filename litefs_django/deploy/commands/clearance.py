@@ -1,7 +1,5 @@
 """The result of the checks before a deploy (prechecks.py), and its report."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

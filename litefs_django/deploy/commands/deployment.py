@@ -1,7 +1,5 @@
 """One deployment of a site, such as production: its settings file, and the locks on its machines."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

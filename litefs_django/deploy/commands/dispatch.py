@@ -4,8 +4,6 @@ Like the `handle` of a Django command, each function gets all options, and names
 first parameter is positional, because one of the options is called `deployment`, too.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import tempfile

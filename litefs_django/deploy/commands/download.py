@@ -1,7 +1,5 @@
 """Copies the site's databases and files to this computer."""
 
-from __future__ import annotations
-
 import filecmp
 import os
 import shutil

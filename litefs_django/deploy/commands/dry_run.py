@@ -3,8 +3,6 @@
 A dry run takes no lock, and without one a machine refuses each change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path

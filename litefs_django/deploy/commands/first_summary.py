@@ -1,7 +1,5 @@
 """The summary that the owner confirms before a site's first deploy: what the machines run, and what they lack."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator

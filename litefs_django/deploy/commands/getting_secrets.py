@@ -1,7 +1,5 @@
 """`secret-key` and `get-secrets`, which read the secrets that the machines have. They take no lock."""
 
-from __future__ import annotations
-
 import os
 
 from litefs_django.deploy.commands.deployment import Deployment

@@ -1,7 +1,5 @@
 """Handles a command that stops halfway: tells the owner whether visitors can save, and how to continue."""
 
-from __future__ import annotations
-
 import signal
 import threading
 from collections.abc import Iterator
@@ -58,7 +56,7 @@ def report_outage(cluster: Cluster, console: Console) -> None:
     try:
         with console.step("Checking whether visitors can save"):
             outage = run_in_thread(lambda: _find_outage(fresh)).result(_TIMEOUT)
-    except (DeployError, OSError, KeyboardInterrupt):
+    except DeployError, OSError, KeyboardInterrupt:
         console.note(f"Visitors may be unable to save: the machines have not answered.\n{_next_steps(cluster)}")
         return
     if outage:

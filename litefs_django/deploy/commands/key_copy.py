@@ -1,7 +1,5 @@
 """Keeps a copy of the machines' generated SECRET_KEY in the environment file. No backup has that key."""
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`litefs_deploy logs`: the journals of all machines as one log. It takes no lock."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

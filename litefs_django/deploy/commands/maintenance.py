@@ -1,7 +1,5 @@
 """The subcommands that stop or restart nodes or their servers, and keep the release. dispatch.py locks the machines."""
 
-from __future__ import annotations
-
 import secrets
 from datetime import UTC, datetime
 

@@ -1,7 +1,5 @@
 """`litefs_deploy manage`: runs a management command on a machine, with the user's terminal. It takes no lock."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The checks that can stop a deploy before it changes a machine. All run, so that the owner sees each problem."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Removes or abandons machines: the site continues on fewer machines, with the code that it has."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Gives new and outdated machines the deployed release. The site keeps its code and its secrets."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

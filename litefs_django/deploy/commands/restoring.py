@@ -1,7 +1,5 @@
 """Returns the site's databases to a moment of their backup, or to a kept copy (DESIGN.md, "A change of the data")."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path

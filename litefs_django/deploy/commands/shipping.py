@@ -3,8 +3,6 @@
 They check the site, ask the owner, and pack the release. rollout/deploying.py then changes the machines.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """`litefs_deploy status`: the releases, the machines, and the problems of the site. It takes no lock."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The command that undoes a restore (DESIGN.md, "The undo of a restore")."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Installs the system's updates and reboots, on one machine after the other."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """The issuer of the certificates that the machines show to visitors."""
 
-from __future__ import annotations
-
 import re
 
 

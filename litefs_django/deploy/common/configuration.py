@@ -1,7 +1,5 @@
 """The setting LITEFS_DEPLOY. Its values end up in units, Caddy's configuration and commands, so they are checked."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import unicodedata

@@ -1,7 +1,5 @@
 """The site's databases and uploads on this computer, by the settings with which the command runs."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The one right answer to a finding, as data. A hint prints its lines, and a first deploy writes them."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The record of an operation that changes a site's release or data (DESIGN.md, "The intent")."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Sequence

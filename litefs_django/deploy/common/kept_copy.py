@@ -6,8 +6,6 @@ Each copy is a directory in layout.COPIES, with the databases and this manifest:
     {"kind": "daily", "second": 1798131570, "files": {"db.sqlite3": {"size": 8192, "txid": 17, "sha256": "9f86..."}}}
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping
@@ -58,7 +56,7 @@ class KeptCopy:
         try:
             copy = from_json(cls, json.loads(text))
             return copy if is_copy_name(copy.name) else None
-        except (ValueError, TypeError, OverflowError):
+        except ValueError, TypeError, OverflowError:
             return None
 
     def as_json(self) -> str:

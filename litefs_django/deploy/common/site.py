@@ -1,7 +1,5 @@
 """The site as the machines will run it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -64,7 +62,7 @@ def _is_zone(word: str) -> bool:
         return True
     try:
         ZoneInfo(word)
-    except (ZoneInfoNotFoundError, ValueError, OSError):
+    except ZoneInfoNotFoundError, ValueError, OSError:
         return False
     return True
 

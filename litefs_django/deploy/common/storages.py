@@ -1,7 +1,5 @@
 """The site's storages on the disk, by the settings of this process."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from litefs_django.checks.storages import disk_storages

@@ -1,7 +1,5 @@
 """The results that `litefs_deploy --task` passes from the site's process to the command."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from typing import Any

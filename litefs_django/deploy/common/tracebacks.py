@@ -1,7 +1,5 @@
 """Shortens the tracebacks in an error, which may contain the output of several processes."""
 
-from __future__ import annotations
-
 import re
 
 # A line with the file and the line number, and the more indented lines of source below it.

@@ -1,7 +1,5 @@
 """Loads a page and its assets as a browser does, and finds their flaws. It requests only the site's own domains."""
 
-from __future__ import annotations
-
 import re
 import socket
 import time

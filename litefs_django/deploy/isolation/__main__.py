@@ -1,7 +1,5 @@
 """Runs `SCRIPT ARGUMENTS` or `-m MODULE ARGUMENTS` as Python does, in the inherited isolation from its first line."""
 
-from __future__ import annotations
-
 import runpy
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Finds out which part of the site is running, mostly from the stack of the calling thread."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The audit hook that refuses Python's calls in an isolated run, and the start of that run. It cannot be undone."""
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import os

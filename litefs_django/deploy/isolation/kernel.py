@@ -3,8 +3,6 @@
 The numbers are those of linux/landlock.h, linux/prctl.h and linux/sched.h.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import struct

@@ -1,7 +1,5 @@
 """Records what the kernel has refused to libraries in C, whose calls cause no audit event."""
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Copies a project with its data, also what git ignores. Symbolic links replace what would take long to copy."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Collection

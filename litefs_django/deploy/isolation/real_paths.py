@@ -1,7 +1,5 @@
 """Finds the file that a call would change, however its path is spelled."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import sys

@@ -1,7 +1,5 @@
 """The rules of an isolated run, and the record of what they have refused."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

@@ -3,8 +3,6 @@
 Django is still loading the settings, so this module must not read `django.conf.settings`.
 """
 
-from __future__ import annotations
-
 import logging.config
 import os
 from collections.abc import Callable, Mapping

@@ -4,8 +4,6 @@ These are logs, SQLite files, and what the site writes while it starts or runs s
 afterwards, so a call that this module misses is refused.
 """
 
-from __future__ import annotations
-
 import builtins
 import io
 import logging

@@ -3,8 +3,6 @@
 Each step below builds on the one before, as the lines of a settings file do.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from typing import Any

@@ -3,8 +3,6 @@
 cluster_settings.py imports this module, so it must not read `django.conf.settings`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence

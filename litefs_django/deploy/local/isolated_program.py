@@ -1,7 +1,5 @@
 """Runs a worker's command line in the node's isolation. Start this module with ISOLATED_PYTHON."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Starts the project on three nodes on this computer, with a copy of its data (../DESIGN.md, "The local cluster")."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """The site as the launcher finds it: its settings for development, its directories, and the choices of its deploy."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

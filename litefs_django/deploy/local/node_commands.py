@@ -1,7 +1,5 @@
 """Runs a management command from another terminal on a node. The command ends with its node, as on a machine."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

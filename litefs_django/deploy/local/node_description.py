@@ -1,7 +1,5 @@
 """The launcher's decisions, which each process of a local node reads from a variable."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Starts and stops the nodes of a cluster on this computer. The example project uses it, too."""
 
-from __future__ import annotations
-
 import ctypes
 import json
 import os

@@ -1,7 +1,5 @@
 """`litefs_local prepare`, which the launcher runs on the first node, with the databases as plain files."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """Reports on the running local nodes, for a developer who knows Django, but not LiteFS. Kills and starts them."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Collection, Iterator

@@ -1,7 +1,5 @@
 """Copies the site for the local nodes, and lists the real services and directories that they still use."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Handles Ctrl-C, SIGTERM and SIGHUP in a program that must stop its nodes before it exits."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable, Iterator

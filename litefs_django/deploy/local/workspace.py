@@ -4,8 +4,6 @@ The launcher holds a lock on the directory. It writes `nodes.json` once the node
 `web1.kill` when it has done that. Commands on the nodes share a lock on `commands`, and end without `nodes.json`.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import json

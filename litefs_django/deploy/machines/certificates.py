@@ -1,7 +1,5 @@
 """Gives each machine the certificates that it shows to visitors (DESIGN.md, "Certificates")."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 
@@ -30,7 +28,7 @@ def order_error(machine: Machine, domain: str) -> str:
             problem = entry.get("problem")
             text = f"{problem['type']} - {problem['detail']}" if problem else entry["error"]
             ends_order = entry["logger"] in ("tls.obtain", "tls.renew")
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             continue
         if ends_order:
             # This entry may omit why the order's challenge has failed.

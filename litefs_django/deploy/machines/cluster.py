@@ -1,7 +1,5 @@
 """The machines together: which of them answer, what they run, and whether the cluster is ready for the next step."""
 
-from __future__ import annotations
-
 import getpass
 import secrets
 import socket
@@ -12,7 +10,6 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
-from typing import TypeVar
 
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.common.intent import Intent, as_unfinished
@@ -25,8 +22,6 @@ from litefs_django.health.rules import Problem, Rule, join_by_cause
 from litefs_django.litefs.positions import Position
 from litefs_django.system.threads import run_in_thread
 from litefs_django.system.waiting import wait_for
-
-T = TypeVar("T")
 
 _HEALTH_TIMEOUT = 60.0  # seconds
 
@@ -149,7 +144,7 @@ class Cluster:
             raise DeployError("No remaining node that runs can be the primary.")
         return max(candidates, key=rank)
 
-    def each(
+    def each[T](
         self, function: Callable[[Machine], T], machines: Iterable[Machine] | None = None, *, may_die: bool = False
     ) -> dict[Machine, T]:
         """Call a function for all machines at once. With `may_die`, go on without a minority that is unreachable."""

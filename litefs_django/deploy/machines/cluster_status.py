@@ -3,8 +3,6 @@
 The deployed release answers, which may have any machine format. So each field has a default.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 

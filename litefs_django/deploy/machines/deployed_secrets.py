@@ -1,7 +1,5 @@
 """The variables that the machines have, and what an environment file would change in them."""
 
-from __future__ import annotations
-
 import hmac
 import json
 from collections.abc import Collection, Mapping, Sequence

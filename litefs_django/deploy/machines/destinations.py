@@ -1,7 +1,5 @@
 """Rejects destinations in the syntax of scp or a browser, because ssh would read them as host names."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

@@ -3,8 +3,6 @@
 A node sees only that another one is silent. This computer also knows whether that machine is off, stopped or outdated.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from litefs_django.data.moments import format_moment

@@ -1,7 +1,5 @@
 """Waits for the DNS records, and checks them. It asks the machines' DNS service, and not the provider."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from litefs_django.deploy import layout

@@ -1,7 +1,5 @@
 """Compares the A and AAAA records of the site's domains with its machines."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 

@@ -3,8 +3,6 @@
 The upgrade then stores its own intent.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from litefs_django.deploy.common.intent import DEPLOY, Intent

@@ -1,7 +1,5 @@
 """The reason why a machine's litefs_run has failed last, as supervisor/last_failure.py has stored it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Checks that the machines' ports can be reached. Raises DeployError with the fix."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """Checks what litefs_status cannot see: the site from outside, files that only some machines have, and new workers."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """The copies of the databases on all machines (../DESIGN.md, "Kept copies")."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple

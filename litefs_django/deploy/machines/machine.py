@@ -1,7 +1,5 @@
 """One machine, which the system's ssh reaches. It runs the functions of machine.sh as root."""
 
-from __future__ import annotations
-
 import io
 import json
 import re
@@ -173,7 +171,7 @@ class Machine:
         try:
             # The site may print other lines before it.
             content = dict(json.loads(output.splitlines()[-1]))
-        except (ValueError, IndexError, TypeError):
+        except ValueError, IndexError, TypeError:
             return failure
         return from_json(Status, content) if content else failure
 

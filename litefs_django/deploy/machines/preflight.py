@@ -1,7 +1,5 @@
 """Checks of the machines and the domains, before anything changes. Each raises DeployError with the fix."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack

@@ -4,8 +4,6 @@ A port that does not answer proves nothing by itself: this computer may lack IPv
 jump host. So it counts as closed only if another port at the same address answers.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Visits the site from the user's computer, through the firewall and the Caddy of a machine."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The last lines of `status` and of a deploy: the release, what the site lacks, and its health."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """The login and the admin's pages in a rehearsal (../DESIGN.md, "The pages of the rehearsal")."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from importlib import import_module

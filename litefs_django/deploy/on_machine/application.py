@@ -5,8 +5,6 @@ X-Forwarded-For, and the wrapper gives it to the site. It also refuses a request
 long.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -1,7 +1,5 @@
 """Lets a process sleep until a file changes, a signal arrives, or a child exits (inotify(7))."""
 
-from __future__ import annotations
-
 import math
 import os
 import select

@@ -1,7 +1,5 @@
 """Plain copies of the site's databases on this machine, for a download, a rehearsal, a reader or a rollback."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

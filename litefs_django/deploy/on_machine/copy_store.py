@@ -3,8 +3,6 @@
 server.py imports this module, so it does not use Django.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import shutil
@@ -56,7 +54,7 @@ class CopyStore:
     def find(self, name: str) -> KeptCopy | None:
         try:
             copy = KeptCopy.parse((self._path / name / MANIFEST).read_text(errors="replace"))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
         return copy if copy is not None and copy.name == name else None
 

@@ -1,7 +1,5 @@
 """Starts this machine's daily copy, and deletes old copies (../DESIGN.md, "Kept copies")."""
 
-from __future__ import annotations
-
 import logging
 import subprocess
 import time

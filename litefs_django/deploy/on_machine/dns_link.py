@@ -3,8 +3,6 @@
 The two exchange files. The node writes a *briefing*, and reads the service's *state*.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Collection
@@ -81,5 +79,5 @@ class DnsLink:
             self._machines[name] = RepeatedChecks(self._config.applications[name], self._config.https_identity)
         try:
             return State.parse(self._machines[name].ask("dns", _TIMEOUT).content)
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             return None

@@ -4,8 +4,6 @@ The isolation *refuses* calls that would reach anything outside the copies, such
 after a refusal may work in production, so it does not stop the deploy (../DESIGN.md, "A rehearsal that cannot run").
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The tasks that add a copy of the databases to this machine's store (../DESIGN.md, "Kept copies")."""
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Collection, Iterator, Mapping

@@ -4,8 +4,6 @@ A rollback leaves additions applied, so a database can have columns that no mode
 table, Django copies it with only the columns of its model. That would silently erase such a *leftover* column.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Reads the small files in which a deploy describes this machine and its releases. layout.py has their paths."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

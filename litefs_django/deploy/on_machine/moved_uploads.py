@@ -4,8 +4,6 @@ No server runs meanwhile, so a row is newer than any file with its name, and the
 that keeps the name of a deleted upload in use. It becomes a *mark* of the directory.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import shutil

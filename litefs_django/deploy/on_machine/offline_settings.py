@@ -3,8 +3,6 @@
 The checks, BUILD, the rehearsal and the tasks on exported databases use this module as DJANGO_SETTINGS_MODULE.
 """
 
-from __future__ import annotations
-
 import os
 from importlib import import_module
 from pathlib import Path

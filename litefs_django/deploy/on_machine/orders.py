@@ -3,8 +3,6 @@
 The order follows from this machine's files, and from the generations of the others, which reveal a missed deploy.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable
@@ -93,7 +91,7 @@ class Peers:
             answer = self._machines[name].ask("generation", _TIMEOUT)
             # Caddy answers with a 404 until the machine has published its first generation.
             generation = 0 if answer.status == 404 else int(answer.content)
-        except (OSError, HTTPException, ValueError):
+        except OSError, HTTPException, ValueError:
             return False
         with self._lock:
             if generation > self.newest:

@@ -1,7 +1,5 @@
 """Processes that load the site before a hold, so that requests need not wait for that (../DESIGN.md, "Preloading")."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -4,8 +4,6 @@ Any other request gets a response with the header MUST_WAIT, and runs after the 
 tries to write.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The machines' settings for a server that only reads. With LITEFS_COPY_PATH, it uses the copies in that directory."""
 
-from __future__ import annotations
-
 import os
 from importlib import import_module
 from pathlib import Path

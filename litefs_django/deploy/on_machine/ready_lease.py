@@ -6,8 +6,6 @@ looks for the file of the current second. Only the next seconds have one, so the
 Only the names of the files use the wall clock, because Caddy has no other. All durations use the monotonic clock.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import socket

@@ -3,8 +3,6 @@
 The rehearsal uses it. So a migration with such a statement fails on the copy, before it can fail on the site's data.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import threading

@@ -1,7 +1,5 @@
 """Migrates and visits a release on a copy of the databases. Estimates the migrations' time and space on LiteFS."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3
@@ -13,7 +11,7 @@ from contextlib import ExitStack, closing, suppress
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from django.conf import settings
 from django.db import DatabaseError, connections
@@ -35,8 +33,6 @@ from litefs_django.deploy.on_machine.sample import write_sample
 from litefs_django.deploy.on_machine.trial import Page
 from litefs_django.litefs.wal import commit_sizes
 from litefs_django.system.paths import exists
-
-T = TypeVar("T")
 
 _DIRECTORY = layout.STATE / "rehearsal"
 # The cost on LiteFS, as a number of requests to the mount (../DESIGN.md, "The estimate").
@@ -189,7 +185,7 @@ def rehearse_restored() -> list[str]:
     return _run_isolated(_migrate_restored)
 
 
-def _run_isolated(work: Callable[[IsolatedSite], T]) -> T:
+def _run_isolated[T](work: Callable[[IsolatedSite], T]) -> T:
     """Call `work`, which puts its copies into `_DIRECTORY`. Remove them afterwards."""
 
     def attempt(*, has_online_settings: bool) -> T:

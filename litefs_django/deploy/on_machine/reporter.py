@@ -1,7 +1,5 @@
 """Finds the problems of a deployed machine, and sends them to its supervisor (../DESIGN.md, "Health")."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import threading

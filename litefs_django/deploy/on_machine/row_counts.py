@@ -3,8 +3,6 @@
 A migration that adds as many rows to a table as it deletes goes unnoticed.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Collection, Mapping
 from contextlib import closing, suppress

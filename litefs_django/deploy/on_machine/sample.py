@@ -3,8 +3,6 @@
 A sample may lack anything, so a failure on it proves nothing (../DESIGN.md, "The pages of the rehearsal").
 """
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing, suppress
 from pathlib import Path

@@ -3,8 +3,6 @@
 A record is a file with the unit's name. It has a version, systemd's result and the exit status, like "1 exit-code 2".
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterable, Iterator, Mapping
@@ -42,7 +40,7 @@ def last_runs(units: Iterable[str]) -> Iterator[Run]:
         try:
             version, *result = path.read_text().split()
             ended = path.stat().st_mtime
-        except (FileNotFoundError, ValueError):
+        except FileNotFoundError, ValueError:
             # The unit has not run here, or a power cut has left an empty file.
             continue
         if version == _VERSION:

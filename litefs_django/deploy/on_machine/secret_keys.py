@@ -1,7 +1,5 @@
 """Prints SECRET_KEY and its fallbacks. Unlike a task, this program loads only the settings, and none of the apps."""
 
-from __future__ import annotations
-
 import json
 
 from django.conf import settings

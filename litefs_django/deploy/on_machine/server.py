@@ -4,8 +4,6 @@ litefs_run keeps running across releases. So a deploy does not restart this proc
 which orders.py derives what should run.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import math

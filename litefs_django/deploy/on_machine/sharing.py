@@ -1,7 +1,5 @@
 """Mounts the shared directories that a release adds, while litefs_run still has the settings of an earlier one."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from pathlib import Path

@@ -4,8 +4,6 @@ Without DEBUG, Django's default LOGGING only mails errors to ADMINS. Visitors ca
 of their text. So a *refusal*, such as a 403, gets one line, and only the first line of a record is not indented.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Answers with the JSON of litefs_status, so that a deploy need not load the site for it (`status` in machine.sh)."""
 
-from __future__ import annotations
-
 import json
 import logging
 import socket

@@ -5,8 +5,6 @@
   stored before, as in an article's HTML, has no signature.
 """
 
-from __future__ import annotations
-
 import html
 import json
 import os

@@ -3,8 +3,6 @@
 Arguments and results are JSON. A later version of litefs_django calls the tasks of the release to which it goes back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import asdict
 from pathlib import Path

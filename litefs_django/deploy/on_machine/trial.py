@@ -1,7 +1,5 @@
 """Starts a release's server where no visitor reaches it, and requests one page."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

@@ -1,7 +1,5 @@
 """Django's `migrate`, backwards: it unapplies exactly the migrations that an older release lacks."""
 
-from __future__ import annotations
-
 import copy
 import io
 import logging

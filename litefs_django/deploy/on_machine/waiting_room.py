@@ -4,8 +4,6 @@ Requests wait here until the next server runs, or their time is up. On a site wi
 views, which is a server that cannot write. The room passes bytes between Unix sockets, and parses only the heads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket
@@ -144,7 +142,7 @@ class WaitingRoom:
     def _accept(self, has_server: asyncio.Future[bool]) -> None:
         try:
             connection, _ = self._listener.accept()
-        except (BlockingIOError, ConnectionAbortedError):
+        except BlockingIOError, ConnectionAbortedError:
             # A server that is stopping accepts, too, and may have been quicker.
             return
         visit = self._loop.create_task(self._attend(connection, has_server))

@@ -1,7 +1,5 @@
 """The --on-primary command of litefs_run: runs the WORKERS of the release that the server runs."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import math

@@ -1,7 +1,5 @@
 """The dependencies that a project declares in pyproject.toml, Pipfile, setup.cfg or setup.py."""
 
-from __future__ import annotations
-
 import ast
 import re
 import tomllib
@@ -139,7 +137,7 @@ def read_setup(directory: Path, seen: set[Path]) -> list[str]:
         return split_lines("\n".join([text, *extras]))
     try:
         return _read_setup_py(directory / "setup.py")
-    except (DeployError, SyntaxError, ValueError, KeyError):
+    except DeployError, SyntaxError, ValueError, KeyError:
         raise DeployError(
             f"The dependencies of {directory} are computed when it is built. List them in requirements.txt there, "
             'for example with "pip freeze --exclude-editable > requirements.txt".'

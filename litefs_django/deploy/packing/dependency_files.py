@@ -1,7 +1,5 @@
 """Chooses the file that names the site's dependencies, and reads it."""
 
-from __future__ import annotations
-
 import configparser
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path

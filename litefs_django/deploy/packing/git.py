@@ -1,7 +1,5 @@
 """Asks git about the project: which files it tracks and ignores, and from which commit a release is packed."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess
@@ -31,7 +29,7 @@ def find_commit(root: Path, shipped: Collection[Path]) -> Commit:
         head = _git(root, "rev-parse", "HEAD")[0].strip()
         changed = _git(root, "status", "-z", "--untracked-files=no", "--", ".")
         untracked = _paths(root, "ls-files", "-z", "--others", "--exclude-standard")
-    except (OSError, subprocess.CalledProcessError):  # no git, no repository, or no commit yet
+    except OSError, subprocess.CalledProcessError:  # no git, no repository, or no commit yet
         return Commit()
     if not committed:  # a repository around the project, such as the home directory
         return Commit()
@@ -78,7 +76,7 @@ def is_tracked(path: Path) -> bool:
     """Return True if a file is committed or staged. No .gitignore applies to it then."""
     try:
         return bool(_git(path.parent, "--literal-pathspecs", "ls-files", "-z", "--", path.name))
-    except (OSError, subprocess.CalledProcessError):  # no git, or no repository
+    except OSError, subprocess.CalledProcessError:  # no git, or no repository
         return False
 
 

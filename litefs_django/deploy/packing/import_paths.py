@@ -1,7 +1,5 @@
 """The import paths of the project's own packages on this computer, such as an editable install of src/."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -3,8 +3,6 @@
 pip cannot tie a package to an index, so only the hashes keep a public package from replacing a private one.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Removes machines from the text of a settings file, and from a release (DESIGN.md, "Removed machines")."""
 
-from __future__ import annotations
-
 import ast
 import io
 import json

@@ -1,7 +1,5 @@
 """litefs_django and LiteFS for the machines. They get this computer's version, wherever it was installed from."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

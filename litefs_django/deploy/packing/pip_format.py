@@ -1,7 +1,5 @@
 """pip's format for requirements files, into which all other formats are converted."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

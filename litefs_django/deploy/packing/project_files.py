@@ -8,8 +8,6 @@
 6. Any other path is treated like its directory. A symbolic link is shipped as its content.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Iterator
 from enum import Enum, auto

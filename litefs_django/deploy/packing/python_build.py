@@ -1,7 +1,5 @@
 """The one build of Python that all machines get. Each version of uv has a fixed list of builds, with their hashes."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

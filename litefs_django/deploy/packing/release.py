@@ -1,7 +1,5 @@
 """A release: one archive with the site, its dependencies and secrets, and the files that run it."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import io

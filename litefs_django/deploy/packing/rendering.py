@@ -1,7 +1,5 @@
 """Renders the templates. A project overrides one in the directory `litefs_deploy` beside its manage.py."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The dependencies that the project's files ask for. resolving.py chooses their versions."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Sequence

@@ -9,8 +9,6 @@ with another processor. The release stores uv's own result, from which the next 
     ...
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

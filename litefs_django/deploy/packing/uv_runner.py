@@ -1,7 +1,5 @@
 """Runs uv on this computer with the indexes that pip will use on the machines."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The version of Python that a project asks for. python_build.py finds a build of it."""
 
-from __future__ import annotations
-
 import re
 import sys
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The offline settings for the deploy's checks. Mail and cache settings stay, because the checks inspect them."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Creates the settings module for the machines, from the site's own settings and the command's arguments."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Loads the machines' settings in an isolated process: from the checkout, or from a copy of the release."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

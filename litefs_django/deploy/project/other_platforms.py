@@ -3,8 +3,6 @@
 The deploy never runs them: they start servers of their own, and expect another system. The owner takes what applies.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator, Mapping, Sequence

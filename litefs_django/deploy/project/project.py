@@ -1,7 +1,5 @@
 """A project in the checkout: the files that a release gets, and the paths that its settings name."""
 
-from __future__ import annotations
-
 import glob
 import json
 import os

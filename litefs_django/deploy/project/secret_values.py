@@ -1,7 +1,5 @@
 """Hides the secrets in texts that the deploy quotes from the project. Its output may end up in a public log of CI."""
 
-from __future__ import annotations
-
 import re
 
 HIDDEN = "..."

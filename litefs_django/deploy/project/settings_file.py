@@ -1,7 +1,5 @@
 """The settings module of one deployment, such as production or staging, and which one a command means."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

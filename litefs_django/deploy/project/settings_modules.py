@@ -1,7 +1,5 @@
 """The site's settings modules for development and production, which are known by their names."""
 
-from __future__ import annotations
-
 import re
 import sys
 from pathlib import Path

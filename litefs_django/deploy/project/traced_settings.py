@@ -3,8 +3,6 @@
 manage.py imports it, because that file may change the path and the variables first.
 """
 
-from __future__ import annotations
-
 import builtins
 import inspect
 import json

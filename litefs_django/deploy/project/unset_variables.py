@@ -1,7 +1,5 @@
 """Lists the variables that the settings read and the machines lack. A default is often meant for development."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Collection, Iterator, Mapping

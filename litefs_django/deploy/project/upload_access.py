@@ -1,7 +1,5 @@
 """Lets the owner of a new site decide who may read its uploads. Its development server gives the suggestion."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The files through which litefs_deploy, the site's node and the DNS service work together."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Mapping, Sequence
@@ -29,7 +27,7 @@ class _File:
         """Return the content of this JSON text; None if it is not such a file."""
         try:
             return from_json(cls, json.loads(text))
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             return None
 
     def as_text(self) -> str:

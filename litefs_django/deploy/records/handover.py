@@ -3,8 +3,6 @@
 The machines also use `prove_token`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The process of request.py: lists a domain's records, changes them, and checks the result."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

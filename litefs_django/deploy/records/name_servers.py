@@ -1,7 +1,5 @@
 """Asks a zone's name servers for the records that visitors get. No cache and no provider's API is involved."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress

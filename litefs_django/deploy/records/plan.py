@@ -1,7 +1,5 @@
 """Decides which records of a domain to add and to remove. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum

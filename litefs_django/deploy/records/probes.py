@@ -1,7 +1,5 @@
 """Visits each machine's addresses as a visitor does, and remembers how they have served."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 import threading
@@ -130,7 +128,7 @@ def _serves(domain: str, address: str) -> bool:
             with connection.getresponse() as response:
                 response.read(1024)  # otherwise, Caddy logs an error
                 return response.status == 200
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return False
 
 

@@ -1,7 +1,5 @@
 """The records of one domain at its DNS provider, through dns-lexicon. Any method can hang, or raise any exception."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from argparse import ArgumentParser
 from collections.abc import Mapping

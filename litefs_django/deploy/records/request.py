@@ -1,7 +1,5 @@
 """Runs one job at the DNS provider in a process of its own, because Lexicon sets no timeouts."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """litefs-site-dns.service, which runs on each machine with data, as a user of its own."""
 
-from __future__ import annotations
-
 import logging
 import signal
 import time

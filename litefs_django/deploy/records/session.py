@@ -1,7 +1,5 @@
 """Changes the records of one name, and checks each change in the provider's listing and at the name servers."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress

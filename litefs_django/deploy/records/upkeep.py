@@ -3,8 +3,6 @@
 Times are those of the monotonic clock. The time -inf means "long ago", so that a first request is due at once.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Collection

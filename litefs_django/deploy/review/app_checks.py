@@ -1,7 +1,5 @@
 """Findings that need the site's models, URLs and commands. They run in the copy of the release."""
 
-from __future__ import annotations
-
 import json
 import os
 import posixpath

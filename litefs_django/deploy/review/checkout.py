@@ -1,7 +1,5 @@
 """The deploy's review without machines, for `litefs_check --site` and litefs_local."""
 
-from __future__ import annotations
-
 import tempfile
 from dataclasses import dataclass, field
 from io import StringIO

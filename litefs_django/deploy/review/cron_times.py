@@ -1,7 +1,5 @@
 """Translates a time of crontab(5) into the format of systemd.time(7)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 _MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")

@@ -3,8 +3,6 @@
 The settings load again in another mode, and the values are compared.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The task `describe`, which runs in the copy of the release, with the offline settings."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

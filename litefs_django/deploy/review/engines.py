@@ -1,7 +1,5 @@
 """The finding for a site with an SQLite backend of its own."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from django.conf import settings

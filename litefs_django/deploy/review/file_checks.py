@@ -1,7 +1,5 @@
 """Findings about the files that a release lacks."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

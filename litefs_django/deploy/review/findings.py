@@ -3,8 +3,6 @@
 `Description` is not in description.py, so that the command avoids the slow imports of that task.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 

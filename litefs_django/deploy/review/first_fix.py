@@ -1,7 +1,5 @@
 """The lines that a first deploy writes into its settings, and that litefs_local assumes."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import suppress

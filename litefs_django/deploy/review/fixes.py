@@ -1,7 +1,5 @@
 """The findings that have one right answer, which a first deploy writes and litefs_local assumes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Findings about periodic jobs in the settings that SCHEDULE lacks."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Findings about mail and alerts that would not arrive. The checks run in the copy of the release."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The task `find_pending`, which a dry run starts in the copy of the release."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.db import connections

@@ -1,7 +1,5 @@
 """Findings about task queues and schedulers that no entry of WORKERS runs."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

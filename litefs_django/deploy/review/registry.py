@@ -3,13 +3,11 @@
 Django calls a check without arguments. So a group holds its subject while it runs, and its checks are silent otherwise.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from django.core import checks
 
@@ -20,8 +18,6 @@ if TYPE_CHECKING:  # the task `describe` would pay for these imports
     from litefs_django.deploy.project.project import Project
     from litefs_django.deploy.review.debug_mode import DebugEffects
     from litefs_django.deploy.review.findings import Description, Finding
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,7 +45,7 @@ class CopiedRelease:
     description: Description | None  # None if the site does not load
 
 
-class CheckGroup(Generic[T]):
+class CheckGroup[T]:
     """The system checks with one tag. Each takes a subject of the type T, and yields findings."""
 
     def __init__(self, tag: str) -> None:

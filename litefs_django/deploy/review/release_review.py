@@ -1,7 +1,5 @@
 """Runs all checks of a site on a copy of its release."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -128,7 +126,7 @@ class ReleaseReview:
                 static_root=shipped.base.get("STATIC_ROOT"),
                 has_several_processes=has_several_processes,
             )
-        except (MissingPackage, QueryAtImport):
+        except MissingPackage, QueryAtImport:
             raise
         except DeployError as error:
             raise DeployError(

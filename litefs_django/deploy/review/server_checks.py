@@ -1,7 +1,5 @@
 """Findings about caches, queues and channel layers that expect a server, such as Redis, on the site's own machine."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence

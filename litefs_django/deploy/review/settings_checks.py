@@ -1,7 +1,5 @@
 """Findings about settings that are meant for development, or that differ between the checkout and the release."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

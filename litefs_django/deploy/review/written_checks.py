@@ -1,7 +1,5 @@
 """Findings about the places in which the site writes. The release is read-only, and the next one replaces it."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Collection, Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Changes the data, and switches to the release that fits it (DESIGN.md, "A change of the data")."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from litefs_django.deploy import layout

@@ -1,7 +1,5 @@
 """The order of a deploy, on machines that are locked and checked."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace

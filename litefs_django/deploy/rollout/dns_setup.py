@@ -1,7 +1,5 @@
 """Hands the domains' records over to the machines, and sets up their DNS service (records/DESIGN.md)."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The end of a deploy and of a rollback: opens the site to visitors, and reports whether it works."""
 
-from __future__ import annotations
-
 import time
 
 from litefs_django.deploy.console import Console

@@ -1,7 +1,5 @@
 """Brings the database, the uploaded files and the named directories of this computer to a new cluster."""
 
-from __future__ import annotations
-
 import os
 import tarfile
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence

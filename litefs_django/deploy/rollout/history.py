@@ -1,7 +1,5 @@
 """Finds the release that has served last, and the state of an interrupted operation (DESIGN.md, "The intent")."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Lets the requests of a site wait while its databases change (DESIGN.md, "A hold")."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager

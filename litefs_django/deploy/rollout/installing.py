@@ -1,7 +1,5 @@
 """Puts a release on the machines. The running site does not change, except that an old Caddy is replaced."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Collection
 from dataclasses import replace

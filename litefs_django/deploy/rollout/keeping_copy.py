@@ -1,7 +1,5 @@
 """Keeps a copy of the databases from before a deploy's migrations (DESIGN.md, "Kept copies")."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any

@@ -1,7 +1,5 @@
 """The steps that move a site's uploads from its database into the shared MEDIA_ROOT (DESIGN.md, "Shared files")."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

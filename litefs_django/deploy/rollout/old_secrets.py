@@ -1,7 +1,5 @@
 """The secrets that return with an earlier release (DESIGN.md, "Going back")."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

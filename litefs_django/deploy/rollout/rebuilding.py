@@ -3,8 +3,6 @@
 They must not start empty in place of a site whose backup they have not found, or with data that does not fit the code.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 from typing import Any

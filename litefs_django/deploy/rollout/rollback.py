@@ -1,7 +1,5 @@
 """Returns the machines to the last release that has served (DESIGN.md, "Migrations that stay", and "Going back")."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime

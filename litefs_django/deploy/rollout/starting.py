@@ -1,7 +1,5 @@
 """Starts the nodes of a cluster that has no primary, and waits for the servers of nodes that have started."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Makes the machines serve a release that is installed on them (DESIGN.md, "Switching")."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from functools import partial

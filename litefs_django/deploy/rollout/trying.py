@@ -1,7 +1,5 @@
 """Tries a release before visitors see it: the trial starts it, and the rehearsal migrates a copy of the data."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping, Sequence

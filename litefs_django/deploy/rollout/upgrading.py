@@ -1,7 +1,5 @@
 """The steps for nodes that cannot run beside this version (DESIGN.md, "An upgrade with all nodes stopped")."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from litefs_django.deploy import layout

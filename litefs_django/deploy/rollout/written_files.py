@@ -1,7 +1,5 @@
 """Takes care of the files that a site has written into its releases (on_machine/site_files/DESIGN.md)."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Two changes to Django, at places where it offers a storage no hook."""
 
-from __future__ import annotations
-
 from functools import cache, wraps
 from typing import Any
 

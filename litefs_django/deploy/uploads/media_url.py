@@ -1,7 +1,5 @@
 """The place of a deployed site's uploads among its URLs. It follows from MEDIA_URL, without any URLconf."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from urllib.parse import unquote, urlsplit
 

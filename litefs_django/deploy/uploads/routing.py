@@ -1,7 +1,5 @@
 """Decides whether a path below MEDIA_URL belongs to an upload, or to a view of the site."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from pathlib import PurePosixPath

@@ -4,8 +4,6 @@
 /media/a/b.pdf?signature=1799177964000000000.Zk3T...    a later one, with the version of the name
 """
 
-from __future__ import annotations
-
 import os
 import posixpath
 import re

@@ -1,7 +1,5 @@
 """Reads the version of an upload's name, which changes when its file is deleted, renamed or replaced (DESIGN.md)."""
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import os

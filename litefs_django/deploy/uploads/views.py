@@ -1,7 +1,5 @@
 """The views below MEDIA_URL of a deployed site. They decide who may read an upload."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from importlib import import_module

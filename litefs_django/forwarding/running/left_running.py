@@ -4,8 +4,6 @@ These count as long as a reload of gunicorn would wait for them. So a daemon thr
 task of asyncio.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import weakref

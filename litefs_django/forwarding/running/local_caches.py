@@ -3,8 +3,6 @@
 This covers the caches that Django knows. For the site's own variables, the supervisor replaces the server's workers.
 """
 
-from __future__ import annotations
-
 import sys
 import threading
 from contextlib import suppress

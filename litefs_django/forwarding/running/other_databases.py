@@ -3,11 +3,9 @@
 Such a request must not be forwarded afterwards, because the primary would commit the same again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import wraps
-from typing import Any, TypeVar
+from typing import Any
 
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -17,8 +15,6 @@ from django.db.backends.utils import CursorWrapper
 from litefs_django.conf import site_conf
 from litefs_django.db import current_request
 from litefs_django.db.write_detection import as_text, calls_writing_function, find_writing_functions, may_write
-
-T = TypeVar("T")
 
 
 def track_commits() -> None:
@@ -37,14 +33,14 @@ def _add_wrapper(connection: BaseDatabaseWrapper, **kwargs: Any) -> None:
         find_writing_functions(connection)
 
 
-def _track_statement(execute: Callable[..., T], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> T:
+def _track_statement[T](execute: Callable[..., T], sql: Any, params: Any, many: bool, context: dict[str, Any]) -> T:
     connection = context["connection"]
     if current_request.get() is None or not may_write(connection, sql):
         return execute(sql, params, many, context)
     return _write(connection, lambda: execute(sql, params, many, context), many=many)
 
 
-def _track_procedures(callproc: Callable[..., T]) -> Callable[..., T]:
+def _track_procedures[T](callproc: Callable[..., T]) -> Callable[..., T]:
     """Return `callproc` with tracking, because Django calls no execute wrappers for it."""
 
     @wraps(callproc)
@@ -61,7 +57,7 @@ def _track_procedures(callproc: Callable[..., T]) -> Callable[..., T]:
     return tracked
 
 
-def _write(connection: BaseDatabaseWrapper, execute: Callable[[], T], *, many: bool = False) -> T:
+def _write[T](connection: BaseDatabaseWrapper, execute: Callable[[], T], *, many: bool = False) -> T:
     current_request.raise_if_stopped()
     try:
         result = execute()

@@ -4,8 +4,6 @@ Django returns a response to middleware even after an exception, so middleware o
 ForwardRequest skipped the cleanup, the next request in the same thread could see the user or the tenant of this one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache, wraps
 from typing import Any

@@ -3,8 +3,6 @@
 Django sends both signals outside of all middleware, so also for health checks, and on a node that only forwards.
 """
 
-from __future__ import annotations
-
 import weakref
 from collections.abc import Callable
 from contextlib import suppress

@@ -5,8 +5,6 @@ records that in `RequestState.stopped_by`. Only the record counts, because other
 view gets the database's error, as on one machine.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from django.db import connections

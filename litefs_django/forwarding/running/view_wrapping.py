@@ -1,7 +1,5 @@
 """Runs synchronous and asynchronous views inside a context manager."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import wraps

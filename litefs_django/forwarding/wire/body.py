@@ -1,7 +1,5 @@
 """Request bodies. A node receives the whole body before it forwards a request."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -66,7 +64,7 @@ def read_length(stream: IO[bytes], length: int) -> Iterator[bytes]:
     while length > 0:
         try:
             chunk = stream.read(min(length, CHUNK_SIZE))
-        except (OSError, EOFError):
+        except OSError, EOFError:
             chunk = b""
         if not chunk:
             raise Abort(error_pages.INCOMPLETE)

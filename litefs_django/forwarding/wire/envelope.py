@@ -10,8 +10,6 @@ Servers limit the length of all headers: uvicorn to 16 KB, uWSGI to 4 KB. So the
 a digest of long values, such as cookies and tokens, unless something between the two nodes changes them.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import zlib

@@ -1,7 +1,5 @@
 """Streams files and forwarded responses under ASGI. Django would read all of one before it sends the first byte."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 

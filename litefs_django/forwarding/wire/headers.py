@@ -3,8 +3,6 @@
 Header names and values are latin-1 strings, as in WSGI.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from typing import Any

@@ -4,8 +4,6 @@ The primary's waiting room has no SECRET, so it cannot sign a refusal. It return
 instead. No view sees that signature, and with HTTPS nobody on the way does.
 """
 
-from __future__ import annotations
-
 import hashlib
 import time
 

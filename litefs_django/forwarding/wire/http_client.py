@@ -3,8 +3,6 @@
 urllib3 would change the request target ('%e4' to '%E4', a lone '%' to '%25') and so invalidate the signature.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import ssl

@@ -4,8 +4,6 @@ h11 decodes the body, but does not get the head. It rejects headers that a view 
 with a space, a value with a form feed, or an invalid Content-Length.
 """
 
-from __future__ import annotations
-
 import asyncio
 import io
 import select
@@ -16,7 +14,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import closing, suppress
 from http.client import HTTPException, HTTPMessage, HTTPResponse, LineTooLong, UnknownProtocol
-from typing import Any, TypeVar
+from typing import Any
 
 import h11
 
@@ -25,8 +23,6 @@ from litefs_django.forwarding.wire import stream_watch
 from litefs_django.forwarding.wire.body import CHUNK_SIZE
 from litefs_django.forwarding.wire.headers import Headers, joined
 from litefs_django.forwarding.wire.transport import ConnectionLost, OutgoingRequest
-
-T = TypeVar("T")
 
 # Seconds between two calls of OutgoingRequest.should_give_up and is_canceled.
 CHECK_INTERVAL = 0.1
@@ -52,7 +48,7 @@ def is_readable(sock: socket.socket, timeout: float = 0.0) -> bool:
     return bool(poll.poll(1000 * timeout))
 
 
-def wait_for_primary(sock: socket.socket, outgoing: OutgoingRequest, attempt: Callable[[], T]) -> T:
+def wait_for_primary[T](sock: socket.socket, outgoing: OutgoingRequest, attempt: Callable[[], T]) -> T:
     """Repeat a read or write on `sock` while it times out, within the limits of the request. Raise OSError."""
     deadline = time.monotonic() + outgoing.timeout
     while True:
@@ -267,7 +263,7 @@ class ResponseBody(Iterator[bytes]):
                 if not data and self._is_given_up:
                     raise ConnectionAbortedError("The primary is gone, so its response is incomplete.")
                 part = self._decoder.feed(data)
-        except (BlockingIOError, ssl.SSLWantReadError):
+        except BlockingIOError, ssl.SSLWantReadError:
             return None
         except BaseException:
             self.close()

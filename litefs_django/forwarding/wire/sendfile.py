@@ -6,8 +6,6 @@ Between the nodes, such a response would look like one that has broken off. So i
     Litefs-Django-Length: 0 1048576
 """
 
-from __future__ import annotations
-
 from django.http import HttpRequest, HttpResponse
 from django.http.response import HttpResponseBase
 

@@ -14,8 +14,6 @@ Each purpose has its own key (`keys.py`). The keys depend on the version of forw
 of another version like forged ones.
 """
 
-from __future__ import annotations
-
 import binascii
 import hmac
 import json

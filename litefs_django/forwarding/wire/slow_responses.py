@@ -3,8 +3,6 @@
 The lease cannot show that: a node keeps its lease for a while if only its server freezes.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time
@@ -76,7 +74,7 @@ class _Probe:
                 self.answered_at = time.monotonic()
         except ConnectionRefusedError:
             self.refused_at = time.monotonic()
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             # Without an answer, the timeouts are not extended.
             pass
         finally:

@@ -3,8 +3,6 @@
 One thread watches all streams of the process, so a stream that waits for hours costs no wake-ups of its own.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The requests, responses and exceptions of http_client.py."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 

@@ -9,8 +9,6 @@ by the owner when the body is complete, or by another request, which then emptie
 dropped, and a dropped one never reaches a view.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import io

@@ -1,7 +1,5 @@
 """The state of this node and of the cluster, as `litefs_django.status()` and `cluster_status()` return it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace

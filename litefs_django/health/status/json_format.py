@@ -1,7 +1,5 @@
 """The output of `litefs_status --format=json`."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The results of a diagnosis: lines of litefs_check, and the state of a node and of the lease."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime

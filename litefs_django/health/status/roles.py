@@ -1,7 +1,5 @@
 """The distance of each node to the primary, and why it has its role."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from litefs_django.cluster.raft.rules.in_sync import NO_RECORD, InSync

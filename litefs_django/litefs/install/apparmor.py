@@ -1,7 +1,5 @@
 """AppArmor's profile for fusermount3. Since Ubuntu 25.04, it allows mounts only in a few directories."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterable
@@ -27,7 +25,7 @@ def refused_paths(paths: Iterable[Path]) -> list[Path]:
         local = _local_rules().read_text("utf-8", "replace") if exists(_local_rules()) else ""
         rules = re.sub("#.*", "", f"{profile}\n{local}")
         allowed = [_as_expression(quoted or plain) for quoted, plain in _MOUNT_POINT.findall(rules)]
-    except (OSError, re.error):
+    except OSError, re.error:
         return []
     if re.search(r"flags=\([^)]*(complain|unconfined)", rules):
         return []

@@ -1,7 +1,5 @@
 """The litefs binary: find it, and verify its version."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

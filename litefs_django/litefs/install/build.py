@@ -1,7 +1,5 @@
 """Build LiteFS from source with Go, each module verified against go/go.sum."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import platform

@@ -1,7 +1,5 @@
 """FUSE and the rights to mount: what LiteFS needs from the machine besides its binary."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

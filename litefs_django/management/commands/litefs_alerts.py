@@ -1,7 +1,5 @@
 """`manage.py litefs_alerts --test`: send a test message. The supervisor sends its alerts with --deliver."""
 
-from __future__ import annotations
-
 import json
 import os
 from argparse import SUPPRESS

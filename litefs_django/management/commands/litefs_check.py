@@ -1,7 +1,5 @@
 """`manage.py litefs_check`: check the settings, this machine and the running cluster."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections import Counter

@@ -1,7 +1,5 @@
 """`manage.py litefs_config`: print the configuration of LiteFS for this node."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from django.core.management.base import CommandError, CommandParser

@@ -1,7 +1,5 @@
 """`manage.py litefs_deploy`: put the site on Debian or Ubuntu machines, and operate it from this computer."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """`manage.py litefs_export NAME FILE`: copy a database into a plain file while the site runs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from pathlib import Path
 

@@ -4,8 +4,6 @@ This module reads the arguments. The actions on a site's own uploads need the mo
 files/actions.py. `export --from` and `restore` work without that app, and are in data/restored_files.py.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """`manage.py litefs_import NAME FILE`: replace a database."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from django.core.management.base import CommandError, CommandParser

@@ -1,7 +1,5 @@
 """`manage.py litefs_install`: find or build LiteFS, and list what else this machine needs."""
 
-from __future__ import annotations
-
 import os
 
 import litefs_django.management.unix_only  # noqa: F401

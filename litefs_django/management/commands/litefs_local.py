@@ -1,7 +1,5 @@
 """`manage.py litefs_local`: try the site on three nodes on this computer."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 from typing import Any

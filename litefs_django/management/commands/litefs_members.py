@@ -1,7 +1,5 @@
 """`manage.py litefs_members`: list or change the members of a Raft cluster."""
 
-from __future__ import annotations
-
 from django.core.management.base import CommandError, CommandParser
 
 import litefs_django.management.unix_only  # noqa: F401

@@ -1,7 +1,5 @@
 """`manage.py litefs_migrate`: each node can run it, but only the primary migrates. The others wait for the result."""
 
-from __future__ import annotations
-
 import math
 import re
 import sys

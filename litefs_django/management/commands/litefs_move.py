@@ -1,7 +1,5 @@
 """`manage.py litefs_move ALIAS`: move a site from PostgreSQL or MySQL to SQLite."""
 
-from __future__ import annotations
-
 from django.core.management.base import BaseCommand, CommandParser
 from django.db import connection
 

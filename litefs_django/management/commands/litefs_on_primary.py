@@ -1,7 +1,5 @@
 """`manage.py litefs_on_primary COMMAND ...`: for cron, which runs on every node."""
 
-from __future__ import annotations
-
 import argparse
 import os
 from pathlib import Path

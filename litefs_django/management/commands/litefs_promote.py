@@ -1,7 +1,5 @@
 """`manage.py litefs_promote [NODE]`: a switchover, the planned change of primary."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 

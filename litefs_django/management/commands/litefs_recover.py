@@ -1,7 +1,5 @@
 """`manage.py litefs_recover`: fill an empty cluster from the backup. `litefs_run --restore` runs it on each node."""
 
-from __future__ import annotations
-
 from django.core.management.base import CommandParser
 
 import litefs_django.management.unix_only  # noqa: F401

@@ -1,7 +1,5 @@
 """`manage.py litefs_reload`: load a new release into the running server, if it can start."""
 
-from __future__ import annotations
-
 import traceback
 from argparse import SUPPRESS
 

@@ -1,7 +1,5 @@
 """`manage.py litefs_restore NAME --output FILE`: write one database of the backup into a plain file."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from functools import partial

@@ -1,7 +1,5 @@
 """`manage.py litefs_run [OPTIONS] -- CMD ...`: run a node of the cluster."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

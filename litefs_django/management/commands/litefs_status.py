@@ -1,7 +1,5 @@
 """`manage.py litefs_status`: print the state of the cluster, as a table or as JSON."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -1,7 +1,5 @@
 """`manage.py litefs_worker`: the worker of django-tasks-db, for a site whose primary can change."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Hand the primary role to another node without losing a write."""
 
-from __future__ import annotations
-
 HOW_TO_CHANGE_FIXED_PRIMARY = (
     'LITEFS["LEADER_ELECTION"] is "static": LITEFS["PRIMARY"] sets the primary. To change it:\n'
     "1. Stop litefs_run on all nodes, {primary} first.\n"

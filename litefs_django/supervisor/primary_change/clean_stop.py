@@ -1,7 +1,5 @@
 """Steps of a clean stop that preserve acknowledged transactions. Each gives up after a timeout."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Generator
@@ -52,7 +50,7 @@ class CleanStop:
     # The first step with time for it begins it, and `step_down` ends it.
     _views: ViewWait | None = field(default=None, init=False)
 
-    def let_work_finish(self) -> Generator[str, None, None]:
+    def let_work_finish(self) -> Generator[str]:
         """Serve until the slow views, the tasks and the cron jobs have ended. STOP_TIMEOUT begins after this step.
 
         Only systemd can be asked for more time. Docker or Kubernetes would kill the node, and cause a failover.
@@ -69,7 +67,7 @@ class CleanStop:
             yield from self._let_finish(self._views.find_slow, self._views)
             yield from self._let_finish(self._views.find_sockets, self._views)
 
-    def _let_finish(self, find_running: Callable[[], str], wait: Drain | ViewWait) -> Generator[str, None, None]:
+    def _let_finish(self, find_running: Callable[[], str], wait: Drain | ViewWait) -> Generator[str]:
         while (running := find_running()) and not wait.is_late and self.switchovers.is_fit_to_wait():
             with suppress(OSError):  # systemd is busy; the next pass sends it again
                 systemd.notify(f"EXTEND_TIMEOUT_USEC={(self.config.stop_timeout + _SPARE_TIME) * 1e6:.0f}")
@@ -78,14 +76,14 @@ class CleanStop:
     def _may_hand_over(self) -> bool:
         return self.config.is_elected and bool(self.config.others) and self.litefs.mount_report.is_primary
 
-    def let_jobs_finish(self, deadline: float) -> Generator[str, None, None]:
+    def let_jobs_finish(self, deadline: float) -> Generator[str]:
         """Give cron jobs the time that the `--on-primary` commands have to stop."""
         drain = self._drains.enter_context(closing(Drain(self.config.run_path)))
         drain.hold_back_jobs()
         while drain.has_jobs() and self.litefs.mount_report.is_primary and time.monotonic() < deadline:
             yield "waiting for a cron job to end"
 
-    def let_views_finish(self, deadline: float) -> Generator[str, None, None]:
+    def let_views_finish(self, deadline: float) -> Generator[str]:
         """Without more time from systemd, serve as usual for a part of STOP_TIMEOUT while earlier views run."""
         if self._views is not None or not self._may_hand_over():
             return
@@ -98,7 +96,7 @@ class CleanStop:
                 return
             yield f"waiting for {running} to end"
 
-    def step_down(self, timeout: float, defect: str) -> Generator[str, None, None]:
+    def step_down(self, timeout: float, defect: str) -> Generator[str]:
         """Make another node the primary while the application still serves."""
         if not self._may_hand_over():
             if self._views is not None:
@@ -114,7 +112,7 @@ class CleanStop:
         with closing(self._views or ViewWait(self.config.run_path)) as views:
             self.switchovers.step_down(timeout, defect, views)
 
-    def stop_litefs(self, deadline: float) -> Generator[str, None, None]:
+    def stop_litefs(self, deadline: float) -> Generator[str]:
         """Stop LiteFS without losing a commit. A large transaction may need all the time until `deadline`."""
         if self.litefs.mount_report.is_up:
             time_left = deadline - _MIN_REPLICATION_TIMEOUT - _EXIT_TIME - time.monotonic()
@@ -156,7 +154,7 @@ class CleanStop:
             time.sleep(_POLL_INTERVAL)
         return False
 
-    def _run_in_background(self, work: Callable[[], None], timeout: float, status: str) -> Generator[str, None, None]:
+    def _run_in_background(self, work: Callable[[], None], timeout: float, status: str) -> Generator[str]:
         """Yield the status until the work is done, for at most `timeout` seconds. Log its error."""
 
         def log_error(future: Future[None]) -> None:

@@ -1,7 +1,5 @@
 """Changes of primary that start on this node: on request, and before the node stops."""
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

@@ -1,7 +1,5 @@
 """The loop that reads the results of the probes, lets `decide` choose, and acts."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Sequence

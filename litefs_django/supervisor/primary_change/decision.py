@@ -1,7 +1,5 @@
 """The rules for the primary role (../DESIGN.md, "One decision"). Pure: it asks no node, and reads no clock."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntFlag, auto

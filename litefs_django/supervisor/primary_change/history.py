@@ -1,7 +1,5 @@
 """The changes of the primary since litefs_run started, for the metrics and the alerts."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Waits that keep the role from moving too often. Pure: the caller provides the time, in seconds."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection
 

@@ -1,7 +1,5 @@
 """Collects what `why_not_primary` needs, about this node and the others."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection
 from dataclasses import dataclass, replace

@@ -5,14 +5,11 @@ all databases, and waits until the other node has everything, before LiteFS hand
 timeouts: reading the mount of a LiteFS that hangs would block, with the commit locks held.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import TypeVar
 
 from litefs_django.cluster.peers.control import CATCH_UP_TIMEOUT
 from litefs_django.cluster.standby.received_file import ReceivedFile, ReceivedFileWriter
@@ -27,8 +24,6 @@ from litefs_django.supervisor.processes.lease_process import LeaseProcess
 from litefs_django.supervisor.supervisor_config import SupervisorConfig
 from litefs_django.system.errors import LiteFSApiError, SupervisorError
 from litefs_django.system.waiting import wait_for
-
-T = TypeVar("T")
 
 REQUEST_TRIPS = 3  # round trips of a request to another node: TCP, TLS and HTTP
 
@@ -336,7 +331,7 @@ class Switchover:
     def _positions(self, name: str) -> dict[str, Position]:
         return self._ask(name, LiteFSClient.positions)
 
-    def _ask(self, name: str, request: Callable[[LiteFSClient], T]) -> T:
+    def _ask[T](self, name: str, request: Callable[[LiteFSClient], T]) -> T:
         try:
             return request(self.config.peers.client(name, self.timeouts.answer))
         except LiteFSApiError as error:

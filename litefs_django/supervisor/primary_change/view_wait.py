@@ -1,7 +1,5 @@
 """The wait of a planned change for views, and for what they leave running (../DESIGN.md, "Views in a switchover")."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The restore, the migrations and the application. litefs_run exits when one fails, or the application exits."""
 
-from __future__ import annotations
-
 import logging
 import math
 import os
@@ -91,7 +89,7 @@ class ApplicationProcess:
         except OSError as error:
             logger.error("cannot load the site, so its skipped writes are not made: %s", error)
 
-    def restore(self) -> Generator[str, None, None]:
+    def restore(self) -> Generator[str]:
         """Run litefs_recover: it fills empty databases on the primary, and waits for that on replicas."""
         child = yield from self._run(
             "recover", self._config.restore, lambda: "restoring the databases if they are empty"
@@ -99,7 +97,7 @@ class ApplicationProcess:
         if child.returncode:
             raise ProcessFailed("The restore failed.", "recover")
 
-    def migrate(self) -> Generator[str, None, None]:
+    def migrate(self) -> Generator[str]:
         """Run litefs_migrate: it migrates on the primary and waits for the migrations on replicas."""
         start = time.monotonic()
 

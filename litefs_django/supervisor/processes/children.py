@@ -4,8 +4,6 @@ Start them from the main thread only: the kernel sends PR_SET_PDEATHSIG when the
 child leads its own session, so Ctrl-C reaches only the supervisor, and a child's descendants can be stopped with it.
 """
 
-from __future__ import annotations
-
 import ctypes
 import logging
 import os

@@ -1,7 +1,5 @@
 """The evidence that databases on this node are damaged: their headers, LiteFS's log, and the regular checks."""
 
-from __future__ import annotations
-
 import logging
 import math
 import re

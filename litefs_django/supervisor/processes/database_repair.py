@@ -1,7 +1,5 @@
 """Replaces a damaged database by a copy of the primary's. ../DESIGN.md explains the steps."""
 
-from __future__ import annotations
-
 import logging
 import shutil
 import time

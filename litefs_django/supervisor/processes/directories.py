@@ -1,7 +1,5 @@
 """Keeps the shared directories mounted (../../directories/DESIGN.md)."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

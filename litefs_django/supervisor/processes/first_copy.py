@@ -5,8 +5,6 @@ A node remembers whom it waits for, so that it goes on waiting after a crash of 
     DATA_PATH/awaited    ["web1", "web3"]
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os
@@ -132,7 +130,7 @@ class FirstCopy:
     def _read_awaited(self) -> set[str]:
         try:
             names = json.loads((self._config.data_path / _NAME).read_bytes())
-        except (OSError, ValueError):  # most nodes have no such file
+        except OSError, ValueError:  # most nodes have no such file
             return set()
         # The owner removes a lost node from NODES.
         return set(names).intersection(self._config.others)

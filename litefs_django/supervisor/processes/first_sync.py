@@ -1,7 +1,5 @@
 """Wait for the first synchronisation, and log the reason: LiteFS only logs that it cannot connect."""
 
-from __future__ import annotations
-
 import math
 import os
 import time

@@ -1,7 +1,5 @@
 """The node's lease process (Raft): starts and restarts it, and returns the lease when LiteFS exits."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os
@@ -182,7 +180,7 @@ class LeaseProcess(RestartedProcess):
                 connection.request(method, path)
                 response = connection.getresponse()
                 body = response.read()
-            except (OSError, HTTPException):
+            except OSError, HTTPException:
                 return None
         return body if response.status == 200 else None
 

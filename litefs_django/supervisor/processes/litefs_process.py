@@ -8,8 +8,6 @@ Each call of `ensure_running` continues this cycle:
 4. LiteFS is killed or exits. The mount is marked as down, and step 1 follows.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

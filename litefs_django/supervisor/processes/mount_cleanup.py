@@ -1,7 +1,5 @@
 """Removes the mount of a LiteFS that has exited, or that cannot exit."""
 
-from __future__ import annotations
-
 import logging
 import math
 import time

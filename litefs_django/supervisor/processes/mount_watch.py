@@ -1,7 +1,5 @@
 """Observation of LiteFS's mount in a thread, so that a LiteFS that hangs does not block the supervisor."""
 
-from __future__ import annotations
-
 import errno
 import math
 import os
@@ -11,15 +9,13 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Literal
 
 from litefs_django.litefs.mount import WRITABLE, LiteFSMount
 from litefs_django.supervisor.watch import Watch
 from litefs_django.system import system_calls
 from litefs_django.system.errors import MountError
 from litefs_django.system.threads import run_in_thread
-
-T = TypeVar("T")
 
 _SILENCE = 2.0  # seconds; a primary sends a message every second
 _INTERVAL = 0.2  # seconds
@@ -29,7 +25,7 @@ _NEW_MESSAGE = 0.5  # seconds; a smaller change in the last message's time is on
 _SIGNALS = signal.valid_signals()
 
 
-def read_mount(read: Callable[[], T]) -> T:
+def read_mount[T](read: Callable[[], T]) -> T:
     """Call `read` in a thread with its own file descriptors. It cannot use those of the process, and must not log.
 
     A new child process closes the files that it inherits. For a file on the mount, it would wait for LiteFS, and the

@@ -3,8 +3,6 @@
 The commands never run on two nodes at once: ../DESIGN.md, "Commands that run only on the primary".
 """
 
-from __future__ import annotations
-
 import fcntl
 import logging
 import math

@@ -7,8 +7,6 @@ If stderr is systemd's journal, which stores the time itself, a line begins with
     <6>web1 litefs_run | LiteFS mounted on /litefs
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

@@ -1,7 +1,5 @@
 """The reasons why a damaged database cannot be replaced now. An *obstacle* is such a reason with its fix, as text."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import deque

@@ -1,7 +1,5 @@
 """The lines that LiteFS v0.5.14 logs when nothing is wrong. It logs them, and most of its errors, at the level INFO."""
 
-from __future__ import annotations
-
 import math
 import re
 from typing import Literal

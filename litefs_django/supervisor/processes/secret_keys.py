@@ -7,8 +7,6 @@ The supervisor does not load Django. litefs_run leaves it the hashes of the key 
 The list is empty if the keys are not compared.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Generator, Mapping, Sequence
 from concurrent.futures import wait
@@ -56,7 +54,7 @@ class SecretKeys:
     def handlers(self) -> dict[str, Handler]:
         return {"secret_keys": self._show, "change_secret_keys": self._change}
 
-    def check(self) -> Generator[str, None, None]:
+    def check(self) -> Generator[str]:
         """Yield the status until the others have answered. Raise SupervisorError if one has another key."""
         if self._hashes and self._config.others:
             comparing = run_in_thread(partial(self._compare, self._hashes))

@@ -3,8 +3,6 @@
 Waiting would be worse: the supervisor learns from LiteFS's lines that LiteFS has failed, and must then kill it.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import threading

@@ -7,8 +7,6 @@ On SIGHUP, gunicorn stops its workers before the new ones have loaded the site, 
 SIGTTIN, which adds a worker, and once that one answers, SIGTTOU, which ends the oldest. Other servers get SIGHUP.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import signal
@@ -100,7 +98,7 @@ class WorkerReplacement:
         except ProcessLookupError:
             # A deploy has replaced the whole server.
             pass
-        except (_Abandoned, PermissionError):
+        except _Abandoned, PermissionError:
             if not self._is_stopping:
                 # SIGHUP also resets the number of workers.
                 server.send_signal(signal.SIGHUP)
@@ -160,7 +158,7 @@ class WorkerReplacement:
         try:
             with health_check(url, "liveness", _ANSWER_TIMEOUT, self._config.https_identity) as response:
                 return int(response.headers.get(PROCESS_HEADER, ""))
-        except (OSError, HTTPException, ValueError):
+        except OSError, HTTPException, ValueError:
             return None
 
 

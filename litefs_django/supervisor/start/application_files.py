@@ -1,7 +1,5 @@
 """Files and directories that the application's processes share. They may run as another user than litefs_run."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from importlib.util import find_spec

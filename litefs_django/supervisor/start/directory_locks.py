@@ -1,7 +1,5 @@
 """Creates a node's directories, and makes sure that no second supervisor uses them."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """The settings with which the node has started, for a process that judges the cluster without loading Django."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Checks against the running cluster before LiteFS starts. LiteFS itself compares only cluster IDs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from litefs_django.cluster.peers.peers import NodeReport, Peers, ask_all_nodes, peers_from_settings

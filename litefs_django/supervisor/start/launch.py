@@ -1,7 +1,5 @@
 """Start of a node: checks everything, writes the configuration files, and turns this process into the supervisor."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import shutil

@@ -1,7 +1,5 @@
 """Checks of the address and port on which this node listens for the other nodes."""
 
-from __future__ import annotations
-
 import errno
 import socket
 import time

@@ -1,7 +1,5 @@
 """Tells slow work from work that hangs, by the kernel's counters (proc(5)). Reading them never touches a disk."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable
@@ -92,7 +90,7 @@ def _read_fields(path: str, separator: str = ":") -> dict[str, str]:
     """Return the fields of a file in /proc; none if its process has ended, or belongs to another user."""
     try:
         lines = Path(path).read_text(errors="replace").splitlines()
-    except (FileNotFoundError, ProcessLookupError, PermissionError):
+    except FileNotFoundError, ProcessLookupError, PermissionError:
         return {}
     fields = {}
     for line in lines:

@@ -1,7 +1,5 @@
 """Checks the health of the cluster, and starts `manage.py litefs_alerts` for each message (alerts/DESIGN.md)."""
 
-from __future__ import annotations
-
 import json
 import logging
 import threading

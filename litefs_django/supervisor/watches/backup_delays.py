@@ -1,7 +1,5 @@
 """Counts for how long the backup has been behind, on each node (backup/DESIGN.md, "Delays")."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Mapping
@@ -100,5 +98,5 @@ def _read(path: Path) -> Mapping[str, Delays]:
         if content["version"] != _VERSION:
             return {}
         return {name: from_json(Delays, saved) for name, saved in content["databases"].items()}
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         return {}

@@ -1,7 +1,5 @@
 """Reports reads that block a takeover or replication. Requests a restart of LiteFS if they cannot be canceled."""
 
-from __future__ import annotations
-
 import logging
 import math
 import time

@@ -1,7 +1,5 @@
 """Regular checks of the databases while LiteFS runs. LiteFS itself checks them only when it starts."""
 
-from __future__ import annotations
-
 import errno
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Detection of a disk that hangs or fails, also while the site writes nothing."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import os

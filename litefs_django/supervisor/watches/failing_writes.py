@@ -1,7 +1,5 @@
 """Detects writes on the primary that hang or fail, whatever the cause (../DESIGN.md, "A node that cannot write")."""
 
-from __future__ import annotations
-
 import logging
 import time
 from dataclasses import dataclass, field

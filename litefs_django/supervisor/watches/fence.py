@@ -4,8 +4,6 @@ LiteFS becomes a replica when its lease service tells it to. But it waits withou
 (LiteFS v0.5.14, consul.go, Renew), and does not react while it is stopped. Then the fence kills it.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 
@@ -117,7 +115,7 @@ class Fence(Watch):
         timeout = max(0.0, deadline / 1e9 - self._times.margin - boottime_ns() / 1e9)
         try:
             is_replica = run_in_thread(self._litefs.is_surely_replica).result(timeout)
-        except (OSError, RuntimeError):
+        except OSError, RuntimeError:
             # The mount is too slow, or this process is out of descriptors or threads. LiteFS may be the primary.
             is_replica = False
         if self._node_file.deadline != deadline:

@@ -1,7 +1,5 @@
 """The probes of a node with data, and what they have found (../DESIGN.md)."""
 
-from __future__ import annotations
-
 import time
 
 from litefs_django.cluster.standby.received_file import ReceivedFileWriter, State

@@ -1,7 +1,5 @@
 """Tells systemd when the node is ready (sd_notify(3)), so that `systemctl restart` returns only then."""
 
-from __future__ import annotations
-
 from litefs_django.supervisor.processes.application import ApplicationProcess
 from litefs_django.supervisor.processes.lease_process import LeaseProcess
 from litefs_django.supervisor.supervisor_config import SupervisorConfig

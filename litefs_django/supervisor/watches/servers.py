@@ -1,7 +1,5 @@
 """Health checks of the application servers of all nodes, at their URL."""
 
-from __future__ import annotations
-
 import logging
 import math
 import os

@@ -1,7 +1,5 @@
 """Detects a replica that applies no transactions, whatever the cause (../DESIGN.md, "A replica that stalls")."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable

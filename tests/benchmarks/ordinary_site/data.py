@@ -1,7 +1,5 @@
 """`python -m tests.benchmarks.ordinary_site.data fill|read` prints the result of that function as JSON."""
 
-from __future__ import annotations
-
 import json
 import sys
 from typing import Any

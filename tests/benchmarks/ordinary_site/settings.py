@@ -1,7 +1,5 @@
 """The settings of startproject, for production. LITEFS_BENCH_DATABASE is the database of a side without nodes."""
 
-from __future__ import annotations
-
 import json
 import os
 

@@ -3,8 +3,6 @@
 The timers keep the GIL, so they do not change which thread runs.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import threading

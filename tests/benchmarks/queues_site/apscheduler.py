@@ -1,7 +1,5 @@
 """Jobs that run once, as soon as possible."""
 
-from __future__ import annotations
-
 from functools import cache
 
 from apscheduler.schedulers.background import BackgroundScheduler

@@ -1,7 +1,5 @@
 """The Celery app of the site."""
 
-from __future__ import annotations
-
 from celery import Celery
 
 app = Celery("queues_site")

@@ -1,7 +1,5 @@
 """The task, and `enqueue`, which starts it with the queue of the settings."""
 
-from __future__ import annotations
-
 import os
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """The view: it saves a row and a task in one transaction."""
 
-from __future__ import annotations
-
 from django.contrib.auth.models import Group
 from django.db import transaction
 from django.http import HttpRequest, HttpResponse

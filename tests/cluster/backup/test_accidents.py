@@ -1,7 +1,5 @@
 """Real nodes after the loss of all machines, from an old disk image, and as a clone."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import time

@@ -1,7 +1,5 @@
 """The findings of litefs_check about the storage, without an S3 server."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 from collections.abc import Iterator

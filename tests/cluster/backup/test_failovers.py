@@ -1,7 +1,5 @@
 """Each primary that a running cluster elects continues the backup. A cluster on copied disks does not."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """The backup of real nodes that all restart."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """litefs_shrink while visitors write, and the backup across it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The state of the backup, as each kind of cluster shows it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

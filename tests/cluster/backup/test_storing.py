@@ -1,7 +1,5 @@
 """The backup of real LiteFS nodes."""
 
-from __future__ import annotations
-
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager

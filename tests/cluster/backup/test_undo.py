@@ -1,7 +1,5 @@
 """The check of a restore's undo, with a real backup and a real import."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

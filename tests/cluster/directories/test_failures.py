@@ -1,7 +1,5 @@
 """The shared directory while its process, its node or the primary fails."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The uploads that a site has before its nodes start."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal

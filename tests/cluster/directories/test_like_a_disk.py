@@ -1,7 +1,5 @@
 """Runs generated calls on a local directory and on a shared one, and compares each result."""
 
-from __future__ import annotations
-
 import ctypes
 import mmap
 import os

@@ -1,7 +1,5 @@
 """Replication continues while visitors use the shared directory."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.cluster import Cluster

@@ -1,7 +1,5 @@
 """What the other nodes see of a file, and what a close() means."""
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import mmap

@@ -1,7 +1,5 @@
 """A deployed site's storage on the shared directory, and the move of its uploads out of the database."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from textwrap import dedent
 

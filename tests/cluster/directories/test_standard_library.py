@@ -3,8 +3,6 @@
 This test is here because the site needs a shared directory.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal
@@ -105,7 +103,7 @@ def visit(server: Server, nodes: Cluster, alias: str) -> str:
 def test_a_server_changes_only_what_plain_django_does(
     nodes: Cluster, worker: str, plain_server: str, alias: str, tmp_path: Path
 ) -> None:
-    primary, replica, plain = map(Server, ("primary", "replica", "plain"), free_ports(3))
+    primary, replica, plain = map(Server, ("primary", "replica", "plain"), free_ports(3), strict=True)
     with closing(sqlite3.connect(nodes.primary.database())) as source:
         source.execute("VACUUM INTO ?", [str(tmp_path / "plain.sqlite3")])
     database = {"ENGINE": "django.db.backends.sqlite3", "NAME": str(tmp_path / "plain.sqlite3")}

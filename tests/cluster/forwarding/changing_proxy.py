@@ -1,7 +1,5 @@
 """A proxy between two nodes that changes requests in all the ways that proxies and libraries do."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import suppress
 from socketserver import StreamRequestHandler

@@ -1,7 +1,5 @@
 """The settings of the fixture `shop`, and a client for its views."""
 
-from __future__ import annotations
-
 import itertools
 import uuid
 from typing import Any

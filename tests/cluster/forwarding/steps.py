@@ -1,7 +1,5 @@
 """A client for the views of project/repeat_views.py."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from concurrent.futures import Future, ThreadPoolExecutor

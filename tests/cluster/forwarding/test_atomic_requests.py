@@ -3,8 +3,6 @@
 If such a request writes after all, it runs again.
 """
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from itertools import product

@@ -1,7 +1,5 @@
 """Django's database cache on replicas."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest

@@ -1,7 +1,5 @@
 """A reload and a planned change fail no page that only reads, although no page is sent twice."""
 
-from __future__ import annotations
-
 import signal
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,7 +1,5 @@
 """Without READS, each view runs on the primary, whichever node receives the request."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from concurrent.futures import wait

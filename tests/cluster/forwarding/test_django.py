@@ -1,7 +1,5 @@
 """Django's contrib apps and REST framework on replicas."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

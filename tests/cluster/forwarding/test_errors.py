@@ -1,7 +1,5 @@
 """Responses if the primary's server is unavailable or fails."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The app litefs_django.files on a cluster."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

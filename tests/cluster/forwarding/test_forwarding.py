@@ -1,7 +1,5 @@
 """Requests that a replica forwards look unchanged to the view, and responses to the client."""
 
-from __future__ import annotations
-
 import hashlib
 from contextlib import closing
 

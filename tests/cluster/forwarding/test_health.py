@@ -1,7 +1,5 @@
 """Health checks on the URLs that load balancers ask."""
 
-from __future__ import annotations
-
 import json
 from http.server import BaseHTTPRequestHandler
 

@@ -1,7 +1,5 @@
 """After a long migration, a replica's server runs while the primary has only its waiting room."""
 
-from __future__ import annotations
-
 import select
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Views in READS that write: they begin on a replica and start again on the primary."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.cluster import Cluster

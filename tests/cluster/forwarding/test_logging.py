@@ -1,7 +1,5 @@
 """Sites that store their log in the database."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

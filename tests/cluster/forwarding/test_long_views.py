@@ -1,7 +1,5 @@
 """A view with @reads whose read blocks replication for too long starts again on the primary."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.cluster import Cluster

@@ -1,7 +1,5 @@
 """FORWARDING = "redirect" and "replay"."""
 
-from __future__ import annotations
-
 from http.cookies import SimpleCookie
 
 import pytest

@@ -1,7 +1,5 @@
 """Generated requests through all nodes give the same answers, rows and outside calls as Django on one machine."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

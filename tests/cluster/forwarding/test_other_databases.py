@@ -1,7 +1,5 @@
 """Views in READS that also use a database that is not on LiteFS."""
 
-from __future__ import annotations
-
 from tests.support.cluster import Cluster
 from tests.support.fixtures import Serve
 from tests.support.pages import authors, ran_on

@@ -1,7 +1,5 @@
 """Without a primary, a node serves only READS, as anybody may see it, and saves nothing."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

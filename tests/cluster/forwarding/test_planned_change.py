@@ -1,7 +1,5 @@
 """A promotion saves what a reload of plain gunicorn saves, with generated views, threads, streams and WebSockets."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

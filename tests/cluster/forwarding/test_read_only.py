@@ -1,7 +1,5 @@
 """The server that answers READS during a migration, on the mount and on a copy."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

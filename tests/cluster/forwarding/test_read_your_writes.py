@@ -1,7 +1,5 @@
 """A browser sees its own writes on all nodes. How long it waits: faults/forwarding/test_times.py."""
 
-from __future__ import annotations
-
 import base64
 import re
 import time

@@ -1,7 +1,5 @@
 """Forwarded requests whose primary fails. Outside of READS, a view starts at most once."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Views in READS that write at each point of a request's life. The site is `project/cycle_views.py`."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from http.client import HTTPException

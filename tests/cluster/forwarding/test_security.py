@@ -1,7 +1,5 @@
 """Attacks on forwarding, with real servers."""
 
-from __future__ import annotations
-
 import hashlib
 import socket
 import time

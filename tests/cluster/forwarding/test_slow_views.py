@@ -1,7 +1,5 @@
 """A view that keeps the GIL lets no health check through. Its server is busy, and has not failed."""
 
-from __future__ import annotations
-
 import time
 from concurrent.futures import ThreadPoolExecutor
 

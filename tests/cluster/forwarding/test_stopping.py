@@ -1,7 +1,5 @@
 """Planned stops of nodes under litefs_run, with a real application server and visitors."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import signal

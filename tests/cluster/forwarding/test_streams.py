@@ -1,7 +1,5 @@
 """Streaming through a replica, and clients that disconnect."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait

@@ -1,7 +1,5 @@
 """Libraries, proxies and servers that change requests between the nodes, or differ from node to node."""
 
-from __future__ import annotations
-
 import http.client
 import re
 import socket

@@ -1,7 +1,5 @@
 """The ASGI worker of a replica connects WebSockets to the primary. The consumer is in project/sockets.py."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections import deque

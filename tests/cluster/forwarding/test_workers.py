@@ -1,7 +1,5 @@
 """Forwarded writes with the workers of litefs_django.server."""
 
-from __future__ import annotations
-
 import hashlib
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing

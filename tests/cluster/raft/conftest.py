@@ -1,7 +1,5 @@
 """Shared clusters of two nodes with data and a witness: no other node can replace the standby."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.cluster import Cluster

@@ -1,7 +1,5 @@
 """Commits while the standby is not responding, on two nodes with data and a witness."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, closing
 

@@ -1,7 +1,5 @@
 """Nodes with a damaged database heal themselves, or say why they cannot."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sqlite3

@@ -1,7 +1,5 @@
 """A fixed primary, and a single node without settings. Both run on the code of Raft."""
 
-from __future__ import annotations
-
 import re
 import shutil
 

@@ -3,8 +3,6 @@
 The tests write the standby's confirmations themselves: a real standby cannot be stopped at a given TXID.
 """
 
-from __future__ import annotations
-
 import math
 import sqlite3
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Nodes that were given up with --bootstrap return."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.fixtures import MakeCluster

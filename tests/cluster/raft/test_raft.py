@@ -1,7 +1,5 @@
 """Raft clusters under litefs_run. Failures: tests/faults."""
 
-from __future__ import annotations
-
 import psutil
 import pytest
 

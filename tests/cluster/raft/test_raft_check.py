@@ -1,7 +1,5 @@
 """litefs_check and litefs_config in a Raft cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.fixtures import LONG_LEASE, MakeCluster

@@ -1,7 +1,5 @@
 """The primary's role while the replicas are stopping."""
 
-from __future__ import annotations
-
 import os
 import signal
 

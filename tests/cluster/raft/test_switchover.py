@@ -1,7 +1,5 @@
 """Switchovers lose no write, and one that is refused changes nothing. Killed nodes: faults/test_primary_changes.py."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager

@@ -1,7 +1,5 @@
 """The backend returns no result before the standby has all that it may show."""
 
-from __future__ import annotations
-
 import math
 import sqlite3
 from collections.abc import Callable

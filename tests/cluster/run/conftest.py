@@ -1,7 +1,5 @@
 """Clusters of one node."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.fixtures import LONG_LEASE, MakeCluster

@@ -1,7 +1,5 @@
 """Short runs of litefs_run."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.support.node import Node

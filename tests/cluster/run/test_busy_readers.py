@@ -1,7 +1,5 @@
 """Replicas that read all the time still apply transactions."""
 
-from __future__ import annotations
-
 import pytest
 from django.db import transaction
 

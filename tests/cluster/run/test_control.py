@@ -1,7 +1,5 @@
 """Requests to the control socket, valid and invalid."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """`litefs_on_primary`, started on each node, while the primary changes."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 

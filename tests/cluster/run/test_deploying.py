@@ -1,7 +1,5 @@
 """Rolling out a release to three running nodes, with the steps of docs/howto/operate_by_hand.md."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

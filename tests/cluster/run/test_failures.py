@@ -1,7 +1,5 @@
 """Failures under litefs_run: killed processes, lost mounts, unusual environments."""
 
-from __future__ import annotations
-
 import os
 import re
 import resource

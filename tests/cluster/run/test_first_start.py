@@ -1,7 +1,5 @@
 """Nodes that are set up by hand, with a database or a key that only one of them has."""
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 from contextlib import closing

@@ -1,7 +1,5 @@
 """Nodes that do not fit into the running cluster are refused before their LiteFS starts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

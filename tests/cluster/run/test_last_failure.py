@@ -1,7 +1,5 @@
 """A node keeps the reason why it has exited, for litefs_deploy."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Start of a node whose machine does not have the node's address yet, as after a boot with a VPN or late DNS."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

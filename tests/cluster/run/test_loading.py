@@ -1,7 +1,5 @@
 """Sites that use the database while Django loads them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

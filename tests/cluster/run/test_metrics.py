@@ -1,7 +1,5 @@
 """/litefs/metrics of two nodes that serve a site with several processes."""
 
-from __future__ import annotations
-
 import psutil
 import pytest
 

@@ -1,7 +1,5 @@
 """Moving a plain SQLite project to a cluster, with the steps of docs/howto/move.md."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reloads for a new release, and the message that a node is ready."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

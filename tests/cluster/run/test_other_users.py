@@ -1,7 +1,5 @@
 """Other users of the machine, with and without access to the databases."""
 
-from __future__ import annotations
-
 import os
 import stat
 import subprocess

@@ -1,7 +1,5 @@
 """`--on-primary` and `--migrate`, which depend on the node's role."""
 
-from __future__ import annotations
-
 import shlex
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """litefs_run with mounts of its own: a container's read-only root, or PrivateTmp=yes in a systemd unit."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """Reasons for which litefs_run refuses to start, with exit code 1 and without a mount."""
 
-from __future__ import annotations
-
 import os
 import socket
 from pathlib import Path

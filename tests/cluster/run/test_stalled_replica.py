@@ -1,7 +1,5 @@
 """A replica that applies no transactions leaves the visitors, and repairs itself."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Start of litefs_run: files, permissions, processes, signals."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

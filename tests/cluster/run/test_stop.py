@@ -1,7 +1,5 @@
 """Clean stops and exit codes of litefs_run."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sqlite3

@@ -1,7 +1,5 @@
 """A mail server and an HTTP server that record what they receive."""
 
-from __future__ import annotations
-
 import asyncio
 import email.policy
 import json

@@ -1,7 +1,5 @@
 """litefs_alerts with a real mail server and real Apprise, on a network without a route out."""
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Counts the messages of real nodes. tests/unit/alerts has the rules."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 LITEFS_TEST_FAILED is a directory, which gets a file for each that has failed.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import threading

@@ -1,7 +1,5 @@
 """The primary's disk is full, and no other node can take over."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest

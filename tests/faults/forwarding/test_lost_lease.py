@@ -1,7 +1,5 @@
 """Requests that are in progress while the primary loses its lease."""
 
-from __future__ import annotations
-
 import time
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack

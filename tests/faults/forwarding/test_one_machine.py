@@ -1,7 +1,5 @@
 """The comparison with Django on one machine (cluster/forwarding), with cut-off nodes and a worker that polls."""
 
-from __future__ import annotations
-
 import shlex
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Streams through a replica while the primary changes."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 from http.client import IncompleteRead

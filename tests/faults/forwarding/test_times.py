@@ -1,7 +1,5 @@
 """The time that a request waits for a node that lags, is off, or hangs."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

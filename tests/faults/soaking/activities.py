@@ -1,7 +1,5 @@
 """The work on one database at which a fault aims. Each function makes one attempt on a node that is the primary."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import sqlite3

@@ -1,7 +1,5 @@
 """Checks of a repaired cluster without visitors."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Two ways to use a ledger on a node: through its server, and in a process of its own."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

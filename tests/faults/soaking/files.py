@@ -1,7 +1,5 @@
 """Visitors who write and read a file of their own in the shared directory, through random nodes."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Checks of calls to the ledgers, and of copies of their databases. A finding begins with its kind and a colon."""
 
-from __future__ import annotations
-
 import hashlib
 import marshal
 import sqlite3

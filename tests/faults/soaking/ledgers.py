@@ -1,7 +1,5 @@
 """The databases of a cluster that have a ledger, their clients, and the record of all calls."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import threading

@@ -1,7 +1,5 @@
 """Events that affect a whole machine: a power cut, and the slow copy to an empty disk."""
 
-from __future__ import annotations
-
 import subprocess
 import tempfile
 import time

@@ -1,7 +1,5 @@
 """An app with any number of migrations, each of which rebuilds tables of the ledger."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from pathlib import Path

@@ -3,8 +3,6 @@
 Arguments: MOUNT_PATH, DATA_PATH and a seed. Linux may do both at any time, but rarely does during a test.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import sys

@@ -1,7 +1,5 @@
 """A round that follows a `Plan`: activities on the ledgers, and faults at one of their moments."""
 
-from __future__ import annotations
-
 import math
 import os
 import random

@@ -1,7 +1,5 @@
 """The random combination of activities, faults and moment in each round. It depends only on the seed."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Collection, Iterator, Mapping, Sequence

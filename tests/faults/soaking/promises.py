@@ -1,7 +1,5 @@
 """Checks of two promises of the manual: how long writes may pause, and that the primary does not write alone."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress

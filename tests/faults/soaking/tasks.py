@@ -3,8 +3,6 @@
 It never closes its connections. Before the step at which a fault can aim, a task prints `null`, and waits for a line.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import sys

@@ -1,7 +1,5 @@
 """Work that test_kill_points.py interrupts. `serve` runs in a process with Django, and forks for each kill point."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 Besides SQL, a program contains actions that begin with "!". `test_random_transactions.Side` has a method for each.
 """
 
-from __future__ import annotations
-
 from random import Random
 
 Program = list[str]

@@ -1,7 +1,5 @@
 """LiteFS changes a database under open connections (the backend's DESIGN.md, "What remembers the old database")."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sqlite3

@@ -3,8 +3,6 @@
 https://sqlite.org/wal.html describes this as the WAL-reset bug.
 """
 
-from __future__ import annotations
-
 from tests.support.connections import run_python
 from tests.support.node import Node
 

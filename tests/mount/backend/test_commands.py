@@ -1,7 +1,5 @@
 """Django's commands and test runner with databases on the mount."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Cursors and connections accept and return the same as those of sqlite3, on the primary and on a replica."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import closing

@@ -3,8 +3,6 @@
 Acknowledged writes survive.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import shutil

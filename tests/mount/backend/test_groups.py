@@ -1,7 +1,5 @@
 """Statements that wait at the same time: which ones share a commit, and what each gets if something fails."""
 
-from __future__ import annotations
-
 import ctypes
 import sqlite3
 import threading

@@ -1,7 +1,5 @@
 """After a damaged frame in the WAL, LiteFS ignores each commit without an error."""
 
-from __future__ import annotations
-
 import sqlite3
 import subprocess
 import sys

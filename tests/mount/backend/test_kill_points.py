@@ -3,8 +3,6 @@
 LITEFS_TEST_KILL_POINTS=all tries every point. Without it, most work is killed only at some.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import sqlite3

@@ -1,7 +1,5 @@
 """Every kind of write on the primary, also while its rows are being read."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 
 import pytest

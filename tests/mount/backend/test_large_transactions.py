@@ -1,7 +1,5 @@
 """Transactions that SQLite writes to the WAL before COMMIT, and of which a part is rolled back."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import AbstractContextManager, nullcontext, suppress
 

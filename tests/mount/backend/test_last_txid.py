@@ -1,7 +1,5 @@
 """The TXID that a commit waits for is found in LiteFS's files only if they prove it."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from unittest.mock import Mock

@@ -1,7 +1,5 @@
 """LiteFS's own locks, and those that it keeps by mistake, stop neither writes nor replication."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

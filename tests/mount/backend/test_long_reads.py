@@ -1,7 +1,5 @@
 """A read on a replica blocks replication for LITEFS["MAX_REPLICATION_WAIT"] at most."""
 
-from __future__ import annotations
-
 import logging
 import re
 import threading

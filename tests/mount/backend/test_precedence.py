@@ -1,7 +1,5 @@
 """After its commit, a thread lets the next holder of the writer lock reach its own COMMIT first."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait

@@ -1,7 +1,5 @@
 """OPTIONS["init_command"] and receivers of connection_created, which run for each new connection on every node."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import closing

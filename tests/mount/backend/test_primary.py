@@ -1,7 +1,5 @@
 """Transactions, locks, RETURNING, PRAGMAs and raw connections on the primary."""
 
-from __future__ import annotations
-
 import gc
 import re
 import sqlite3

@@ -4,8 +4,6 @@ Each thread has rows of its own, so its results do not depend on the order of th
 values show that all commits have one order.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import re

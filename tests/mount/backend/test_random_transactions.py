@@ -3,8 +3,6 @@
 LITEFS_TEST_MINUTES is the time to search with new transactions. Without it, a few are always the same.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import shutil

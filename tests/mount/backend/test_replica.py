@@ -1,7 +1,5 @@
 """On a replica each kind of write raises NotPrimaryError and changes no node's position. No read is refused."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

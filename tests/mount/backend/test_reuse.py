@@ -1,7 +1,5 @@
 """Connections that stay open between requests behave like new ones."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """One connection used by several threads, SQL functions and signal handlers. The locks stay consistent."""
 
-from __future__ import annotations
-
 import gc
 import sqlite3
 import threading

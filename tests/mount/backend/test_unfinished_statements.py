@@ -1,7 +1,5 @@
 """SQLite commits nothing while a writing statement of the connection is unfinished. No write may succeed that way."""
 
-from __future__ import annotations
-
 import gc
 import sqlite3
 import weakref

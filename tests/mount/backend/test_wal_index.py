@@ -1,7 +1,5 @@
 """SQLite's WAL index on LiteFS: its page count, the length of its file, and its locks."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 

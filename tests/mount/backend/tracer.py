@@ -1,7 +1,5 @@
 """Kills a process at one of its system calls on a mount, with ptrace(2)."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

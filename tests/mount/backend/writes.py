@@ -1,7 +1,5 @@
 """Every kind of write that Django and sqlite3 offer, as functions of a connection to a library."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from typing import Any
 

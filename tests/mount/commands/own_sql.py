@@ -1,7 +1,5 @@
 """Collations and a function that a site registers on its connections."""
 
-from __future__ import annotations
-
 import sqlite3
 
 

@@ -3,8 +3,6 @@
 The environment variable LITEFS_TEST_RECEIVER names what the receiver does besides.
 """
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

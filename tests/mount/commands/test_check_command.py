@@ -1,7 +1,5 @@
 """litefs_check on a site's own LiteFS. tests/cluster/test_check_command.py has the nodes of litefs_run."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`manage.py litefs_export` on real clusters."""
 
-from __future__ import annotations
-
 import io
 import os
 import re

@@ -1,7 +1,5 @@
 """Ids and upload names stay used after litefs_import, and through the migrations that follow it."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`manage.py litefs_import` on real clusters."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """`manage.py litefs_migrate` on real clusters."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The mount's directory is empty while LiteFS restarts. That does not show that a database is missing."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`litefs_on_primary`, as cron runs it on all nodes, and the error of a replica without it."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.cluster import Cluster

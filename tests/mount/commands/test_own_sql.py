@@ -1,7 +1,5 @@
 """Backups and imports of databases that need collations and functions of the site."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

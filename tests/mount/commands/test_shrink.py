@@ -1,7 +1,5 @@
 """`manage.py litefs_shrink`. tests/cluster/backup/test_shrinking.py has Raft, visitors and a backup."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from contextlib import closing

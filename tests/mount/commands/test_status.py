@@ -1,7 +1,5 @@
 """litefs_status on a site's own LiteFS. tests/cluster/test_status.py has the nodes of litefs_run."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

@@ -1,7 +1,5 @@
 """`litefs_files unused` with databases that the site adds at run time."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Imports that are larger than SQLite's cache, whose frames reach LiteFS through a WalBuffer."""
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from collections.abc import Iterator

@@ -4,8 +4,6 @@
 is real. The faults are simulated, because real ones cannot be timed to a statement.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import sqlite3

@@ -1,7 +1,5 @@
 """LiteFS stops before a request, during its view, or during its commit. Nothing restarts it, and no node takes over."""
 
-from __future__ import annotations
-
 from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest

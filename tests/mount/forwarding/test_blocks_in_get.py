@@ -1,7 +1,5 @@
 """atomic() in a GET request takes the locks at once. ATOMIC_REQUESTS does so only for a write."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing, suppress
 from pathlib import Path

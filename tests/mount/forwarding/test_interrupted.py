@@ -1,7 +1,5 @@
 """After any fault the response matches the data, and the next request in the same thread succeeds."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

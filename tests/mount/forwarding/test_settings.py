@@ -1,7 +1,5 @@
 """The settings that a server needs. On a site's own LiteFS, only forwarding needs SECRET."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.fixtures import MakeCluster

@@ -1,7 +1,5 @@
 """Seeded traffic of an ordinary day. Each kind takes about `seconds` on gunicorn's stock worker, except the bursts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from random import Random

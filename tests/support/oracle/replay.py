@@ -1,7 +1,5 @@
 """Sends traffic to a new gunicorn with one worker, and reports the outcome."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """Settings, URLs and applications of a site without LiteFS. The query says what a request costs."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Views that use Django's database cache."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.core.cache import caches

@@ -1,7 +1,5 @@
 """Names that the supported versions of Django have in different modules."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import django

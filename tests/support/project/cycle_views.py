@@ -1,7 +1,5 @@
 """A site that uses the database at each point of a request's life. A query parameter chooses the point."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import threading

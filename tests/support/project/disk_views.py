@@ -1,7 +1,5 @@
 """Views that were written for uploads on a disk."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import IO, cast

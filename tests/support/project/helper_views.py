@@ -1,7 +1,5 @@
 """Cases that run both on real nodes and with `litefs_django.testing`. EXPECTED holds for both."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any

@@ -5,8 +5,6 @@ a checksum. A *transfer* adds one to an account in both ACCOUNTS, and a row to J
 *total*. A ledger that replaces another has a higher *edition*.
 """
 
-from __future__ import annotations
-
 import random
 import time
 import zlib

@@ -1,7 +1,5 @@
 """The URLs of the soak test: those of visits.py, a ledger in any database on the mount, and shared files."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from contextlib import suppress

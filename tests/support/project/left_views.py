@@ -1,7 +1,5 @@
 """Views that save the row `name` after `seconds`, each in another way. They also work without litefs_django."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import threading

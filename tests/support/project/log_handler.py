@@ -1,7 +1,5 @@
 """A log in the database."""
 
-from __future__ import annotations
-
 import logging
 
 

@@ -1,7 +1,5 @@
 """manage.py of the project with the settings `tests.support.project.settings`."""
 
-from __future__ import annotations
-
 import sys
 
 from django.core.management import execute_from_command_line

@@ -1,7 +1,5 @@
 """Models of the tests. `connections.create_tables` creates their tables."""
 
-from __future__ import annotations
-
 from django.db import models
 
 

@@ -1,7 +1,5 @@
 """Views that use a database that is not on LiteFS, and then save the session, which only the primary can."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial

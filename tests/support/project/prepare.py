@@ -1,7 +1,5 @@
 """A database with the project's tables and a superuser. Copying it is much faster than a migration on each cluster."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

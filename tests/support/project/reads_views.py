@@ -1,7 +1,5 @@
 """The project's URLs, and views with @reads. They are apart, because one such view turns the position cookie on."""
 
-from __future__ import annotations
-
 from asgiref.sync import sync_to_async
 from django.http import HttpRequest, JsonResponse
 from django.urls import path

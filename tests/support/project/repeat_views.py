@@ -1,7 +1,5 @@
 """Views and a function that charge, write and wait, beside those of the shop. A second run would show."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """Views of REST framework, with their URLs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.urls import path

@@ -15,8 +15,6 @@ Unlike a real site, this one has a default for LITEFS["READS"]: the pages that s
 to a cluster or to `serve` for the default of the product, or `READS=["*"]` to let replicas run each GET request.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import os

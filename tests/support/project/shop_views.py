@@ -3,8 +3,6 @@
 The parameters are `steps`, a `name` for rows and calls, the URL of the mock `service`, and a `prefix` of cache keys.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections import Counter

@@ -1,7 +1,5 @@
 """The project as an ASGI application with a WebSocket consumer."""
 
-from __future__ import annotations
-
 import json
 import os
 from typing import Any

@@ -1,7 +1,5 @@
 """Sentry and OpenTelemetry, which add headers to forwarded requests. They print what they would report."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import sentry_sdk

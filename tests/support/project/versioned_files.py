@@ -1,7 +1,5 @@
 """Files in MEDIA_ROOT whose content proves their version, and that they are whole."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from random import Random

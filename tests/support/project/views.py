@@ -1,7 +1,5 @@
 """Views of the test project. Those that write create an author with the given name."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import itertools

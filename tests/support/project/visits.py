@@ -1,7 +1,5 @@
 """Views for `Visitor`, whose results a test can compare with the database."""
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

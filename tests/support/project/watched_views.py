@@ -1,7 +1,5 @@
 """Views that use all of Django that litefs_django extends. They also work without that package."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from django.core.cache import cache

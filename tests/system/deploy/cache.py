@@ -1,7 +1,5 @@
 """Downloads and disks that several runs of pytest share, also at the same time."""
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 import time

@@ -3,8 +3,6 @@
 They share the cores with the machines. So one thread runs all of them, and they use idle connections again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os
@@ -18,7 +16,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from tests.support.machine import CleanedUp
 from tests.support.network import enter_namespace
@@ -34,7 +32,6 @@ from tests.system.deploy.crowd_requests import (
 from tests.system.deploy.machines import Machines, address
 from tests.system.deploy.project import DOMAIN
 
-T = TypeVar("T")
 Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 # More than a worker queues. Without a limit, handshakes delay this process, and each delay causes more handshakes.
@@ -93,7 +90,7 @@ class Crowd(CleanedUp):
         self._thread.join()
         self._loop.close()
 
-    def _run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def _run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
 
     @contextmanager

@@ -1,7 +1,5 @@
 """The pages that a crowd visits, and its requests in HTTP/1.1."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from contextlib import suppress

@@ -4,8 +4,6 @@ The limit covers processes, files in /tmp and /run, and the page cache of the ma
 does not cover the buffers of TCP.
 """
 
-from __future__ import annotations
-
 import re
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A project from startproject on the user's computer, the authority for its certificates, and its visitors."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -1,7 +1,5 @@
 """A program in place of a chat service and a heartbeat service. It prints the path and the body of each request."""
 
-from __future__ import annotations
-
 import sys
 from http.server import BaseHTTPRequestHandler, HTTPServer
 

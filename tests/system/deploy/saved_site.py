@@ -1,7 +1,5 @@
 """A site on three machines, which is deployed once. Tests start from copies of its disks."""
 
-from __future__ import annotations
-
 import json
 import re
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Three machines behind HAProxy, which stands for a provider's load balancer, and Prometheus beside it."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 

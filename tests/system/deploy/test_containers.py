@@ -1,7 +1,5 @@
 """The files and commands of docs/howto/containers.md, with a real Docker and a real API server of Kubernetes."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """A site without a backup returns to the copies that its machines keep."""
 
-from __future__ import annotations
-
 import re
 import time
 

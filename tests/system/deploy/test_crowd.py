@@ -1,7 +1,5 @@
 """Three machines with 1 GB and one worker each, under more visitors than they can serve."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Three machines keep their records in BIND, through the loss of each of them and of the name server."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

@@ -1,7 +1,5 @@
 """Code that was written for a disk, on three machines."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

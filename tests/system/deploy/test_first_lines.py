@@ -1,7 +1,5 @@
 """A site with tasks, files and a log, whose owner writes no line for them."""
 
-from __future__ import annotations
-
 import re
 import shutil
 

@@ -1,7 +1,5 @@
 """What happens to a site in its first year, each with one command, while visitors write."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

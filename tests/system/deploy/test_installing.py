@@ -1,7 +1,5 @@
 """What a new machine installs, and what its other users can reach."""
 
-from __future__ import annotations
-
 import hashlib
 
 import pytest

@@ -1,7 +1,5 @@
 """Rollbacks and restores that end too early. LITEFS_TEST_SEED repeats the random moments of a run."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

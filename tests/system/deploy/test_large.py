@@ -1,7 +1,5 @@
 """A site that has grown: its migrations and its shrinking, while visitors read and write."""
 
-from __future__ import annotations
-
 import os
 import re
 

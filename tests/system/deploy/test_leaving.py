@@ -1,7 +1,5 @@
 """The steps of docs/howto/leave.md for a deployed site."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.machine import wait_until

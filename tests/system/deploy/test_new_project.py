@@ -1,7 +1,5 @@
 """A project of today, on machines whose Debian has an older Python."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """One site goes through broken releases, `resync`, `shrink`, a new secret and `remove`, while visitors write."""
 
-from __future__ import annotations
-
 import re
 import shlex
 

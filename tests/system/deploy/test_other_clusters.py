@@ -1,7 +1,5 @@
 """One machine that grows to three, a witness, and the loss of all machines."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

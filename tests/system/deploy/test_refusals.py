@@ -1,7 +1,5 @@
 """Mistakes that litefs_deploy reports before it changes anything."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.system.deploy.machines import Machines, run

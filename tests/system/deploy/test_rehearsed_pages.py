@@ -1,7 +1,5 @@
 """A release with a broken admin reaches no visitor, whatever the deploy migrates."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

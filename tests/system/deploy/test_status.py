@@ -1,7 +1,5 @@
 """The advice of `status` on real machines. tests/unit/deploy/model/test_status.py has the other cases."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

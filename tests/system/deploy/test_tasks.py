@@ -1,7 +1,5 @@
 """Tasks and timers under the real systemd."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.machine import wait_until

@@ -1,7 +1,5 @@
 """Deploys and failures on three machines, while visitors write over HTTPS."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

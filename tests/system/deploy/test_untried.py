@@ -1,7 +1,5 @@
 """A migration that changes real files is not tried, and runs once."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.system.deploy.machines import Machines

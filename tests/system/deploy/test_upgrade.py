@@ -1,7 +1,5 @@
 """Sites that the last release has deployed. Each keeps its rows, its files, their URLs and its backup."""
 
-from __future__ import annotations
-
 import json
 import re
 import sqlite3

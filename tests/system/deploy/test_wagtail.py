@@ -1,7 +1,5 @@
 """A project from "wagtail start", with its data, and with no change but the app."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

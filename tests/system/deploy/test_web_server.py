@@ -1,7 +1,5 @@
 """The limit on Caddy's connections, and a restore to before a release's migrations."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.machine import wait_until

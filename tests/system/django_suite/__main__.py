@@ -6,8 +6,6 @@ with status 1 if anything fails through this ENGINE alone. The tests come from t
 that is installed.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Settings for Django's own test suite on one node: see `__main__.py`."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from pathlib import Path
 

@@ -4,8 +4,6 @@ Made from the files that git knows or would add, in a copy: the checkout stays a
 project in DIRECTORY are replaced at the very end, or not at all.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shlex

@@ -1,7 +1,5 @@
 """README.md for PyPI, which cannot resolve relative links and images."""
 
-from __future__ import annotations
-
 import re
 from urllib.parse import urlsplit
 

@@ -1,7 +1,5 @@
 """The licences of all that is linked into a LiteFS: whoever passes it on has to pass them on too."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """What `python -m tests.system.package dist` has made: installed in environments of its own, and started."""
 
-from __future__ import annotations
-
 import os
 import platform
 import re

@@ -1,7 +1,5 @@
 """Uses each extra in an environment that has nothing else. test_distributions.py does that for `build`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -1,7 +1,5 @@
 """The first tutorial, with every command and all output of the page, and the README's part of them."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

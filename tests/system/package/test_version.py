@@ -1,7 +1,5 @@
 """The version, with the real pip and a new repository that has the build's configuration."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 import venv

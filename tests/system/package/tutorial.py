@@ -1,7 +1,5 @@
 """Runs the commands of a tutorial in a terminal."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The example's settings with a strict Content-Security-Policy, which needs Django 6.1."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.utils.csp import CSP

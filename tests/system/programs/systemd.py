@@ -1,7 +1,5 @@
 """A server with a real systemd: a container with a temporary copy of this machine's files."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 All nodes are 127.0.0.1, and cookies ignore ports, so that the browser sees one site.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Connections from the real Caddy, with the templates of litefs_deploy, to real workers."""
 
-from __future__ import annotations
-
 import signal
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Building LiteFS with the real Go."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

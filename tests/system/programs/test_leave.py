@@ -4,8 +4,6 @@ The nodes have the storage of a deployed site, but no machines. So the commands 
 (docs/howto/data_by_hand.md).
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """litefs_move from a real PostgreSQL server. third_party/test_move.py follows the manual with a Wagtail site."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A site's own LiteFS with Consul, laid out as on Fly.io."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 

@@ -3,8 +3,6 @@
 HAProxy stands in for each platform's proxy.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import tomllib

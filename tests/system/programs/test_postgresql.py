@@ -1,7 +1,5 @@
 """A second database on a real PostgreSQL server."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

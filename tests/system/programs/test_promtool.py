@@ -1,7 +1,5 @@
 """Prometheus's own checks of the alerts and the metrics."""
 
-from __future__ import annotations
-
 import subprocess
 
 from tests.support.fixtures import MakeCluster

@@ -1,7 +1,5 @@
 """Planned changes behind HAProxy, without an error for any visitor."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """The unit and the script of docs/howto/by_hand.md, with a real systemd."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """The systemd unit of the documentation."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A container with a bare Debian and a copy of the sources. It uses this machine's network and package indexes."""
 
-from __future__ import annotations
-
 import ast
 import os
 import shutil

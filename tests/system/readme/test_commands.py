@@ -1,7 +1,5 @@
 """The commands under "Run it" and "Test it", as the README has them, on a Debian that has only apt."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

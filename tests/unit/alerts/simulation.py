@@ -1,7 +1,5 @@
 """Three nodes with the real rules, trackers and dispatchers, in simulated time. Each has its own clock."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """The mail backend is a fake that raises smtplib's errors. tests/faults/alerts/test_command.py has a real server."""
 
-from __future__ import annotations
-
 import smtplib
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """The problems are those that deployed machines report after a power cut."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from litefs_django.alerts.ledger import LedgerEntry

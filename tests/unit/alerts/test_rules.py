@@ -1,7 +1,5 @@
 """When the owner gets a message. tests/faults/alerts has real nodes."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A bucket in memory that imitates what the documentation of each service says. No such service is tested itself."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import time

@@ -1,7 +1,5 @@
 """Everything that a backup does with its storage, in real time."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

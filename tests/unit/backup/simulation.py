@@ -1,7 +1,5 @@
 """Nodes that write a backup, with a clock that the test moves, so that a day takes milliseconds."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import time

@@ -1,7 +1,5 @@
 """A database that is not in the settings is neither taken for deleted, nor taken over by a copy of the site."""
 
-from __future__ import annotations
-
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor

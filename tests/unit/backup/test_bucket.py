@@ -1,7 +1,5 @@
 """The backup in imitations of each kind of object storage, and with its errors."""
 
-from __future__ import annotations
-
 import random
 import threading
 import time

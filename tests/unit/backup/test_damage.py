@@ -1,7 +1,5 @@
 """A file that is damaged, cut short, empty or missing costs its moments, and no more."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 

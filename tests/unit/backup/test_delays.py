@@ -1,7 +1,5 @@
 """No restart hides that the backup is behind. tests/cluster/backup/test_restarts.py uses real nodes."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import asdict, replace
 from pathlib import Path

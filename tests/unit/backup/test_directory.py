@@ -1,7 +1,5 @@
 """The backup in a directory."""
 
-from __future__ import annotations
-
 import os
 import random
 import stat

@@ -1,7 +1,5 @@
 """Frozen backups of format 2 (tests/released/format2_backups.py)."""
 
-from __future__ import annotations
-
 import math
 import tarfile
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The format of the backup's files."""
 
-from __future__ import annotations
-
 import tracemalloc
 from itertools import chain, pairwise
 

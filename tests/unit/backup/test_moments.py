@@ -1,7 +1,5 @@
 """A restore gives the moment asked for, or an error with the nearest ones."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterator
 from contextlib import contextmanager

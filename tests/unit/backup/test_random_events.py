@@ -3,8 +3,6 @@
 Afterwards, each second is restored. LITEFS_TEST_SEEDS sets the number of runs.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import random

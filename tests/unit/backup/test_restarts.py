@@ -1,7 +1,5 @@
 """The backup continues after a restart of all nodes, but not in a copy of the cluster."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Old files are deleted, and each moment of the last BACKUP_KEEP seconds stays."""
 
-from __future__ import annotations
-
 import math
 from itertools import count
 

@@ -1,7 +1,5 @@
 """Which node may continue a backup, and the histories that the site has left behind."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """A start from an earlier moment takes the used ids from what is left of the backup."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

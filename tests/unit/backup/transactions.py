@@ -1,7 +1,5 @@
 """LiteFS's transaction files of one database, without LiteFS, so that a test makes thousands of them in a second."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import struct

@@ -1,7 +1,5 @@
 """Runs the system check that `also_check` has registered for a function."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from inspect import unwrap
 

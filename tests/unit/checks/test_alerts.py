@@ -1,7 +1,5 @@
 """Settings of alerts that would tell nobody, and the secrecy of their URLs."""
 
-from __future__ import annotations
-
 import logging
 import sys
 

@@ -1,7 +1,5 @@
 """A node's settings on a developer's computer."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

@@ -1,7 +1,5 @@
 """Applies each hint of a system check that prints code."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Data that would stay on one node, in a project for nodes set up by hand."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 import subprocess

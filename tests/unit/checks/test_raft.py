@@ -1,7 +1,5 @@
 """System checks and litefs_check with Raft. On real nodes: tests/cluster/raft/test_raft_check.py."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The hints of the system checks and of `litefs_check --site` work in the set-up for which they are printed."""
 
-from __future__ import annotations
-
 import os
 import re
 from io import StringIO

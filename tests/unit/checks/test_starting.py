@@ -1,7 +1,5 @@
 """Settings and files with which litefs_run refuses a node."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

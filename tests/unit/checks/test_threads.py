@@ -1,7 +1,5 @@
 """W016 names the threads that really run."""
 
-from __future__ import annotations
-
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial

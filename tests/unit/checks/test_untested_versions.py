@@ -1,7 +1,5 @@
 """W026. The packages are faked by their metadata."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The search for what uses a cache, or sends mail."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from types import ModuleType, SimpleNamespace

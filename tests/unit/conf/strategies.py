@@ -1,7 +1,5 @@
 """Hypothesis strategies for valid settings."""
 
-from __future__ import annotations
-
 import string
 from datetime import timedelta
 from typing import Any, get_args

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from typing import Any
 
 from litefs_django.conf.changed_settings import as_text, changes

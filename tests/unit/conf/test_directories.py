@@ -1,7 +1,5 @@
 """What is asked of a directory. Full disks: tests/faults/test_full_nodes.py."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

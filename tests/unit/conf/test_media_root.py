@@ -1,7 +1,5 @@
 """Nodes that are set up by hand share MEDIA_ROOT by default, and do not start if they would lose uploads."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The one way in which checks, deploys and local nodes look into a site's settings."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

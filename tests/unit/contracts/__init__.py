@@ -1,7 +1,5 @@
 """The behaviour of other packages' internals, as README.md lists them. An upgrade fails here first."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import patch
 

@@ -1,7 +1,5 @@
 """Searches source code for patches, and for private names of other packages."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Django's requests, files and settings."""
 
-from __future__ import annotations
-
 import io
 import traceback
 from pathlib import Path

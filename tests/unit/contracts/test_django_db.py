@@ -1,7 +1,5 @@
 """Django's own SQLite backend, migrations and database cache."""
 
-from __future__ import annotations
-
 import sqlite3
 import sys
 from collections.abc import Iterator

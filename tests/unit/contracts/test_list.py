@@ -1,7 +1,5 @@
 """README.md agrees with the source."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

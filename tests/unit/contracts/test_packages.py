@@ -1,7 +1,5 @@
 """asgiref, dns-lexicon, Huey, prometheus_client, PySyncObj's module and pytest."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import signal

@@ -1,7 +1,5 @@
 """The interpreter and its standard library."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import io

@@ -1,7 +1,5 @@
 """The workers of gunicorn and uvicorn, without our subclasses."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Iterator

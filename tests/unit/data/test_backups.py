@@ -1,7 +1,5 @@
 """`litefs_backups --take-over` on a fake primary. With a real one: tests/cluster/backup/test_accidents.py."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import Mock

@@ -3,8 +3,6 @@
 tests/mount/commands/test_export.py and test_import.py have the rest.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Signals and waits in litefs_recover. The downloads are fakes: a real signal rarely comes after their last report."""
 
-from __future__ import annotations
-
 import signal
 from io import StringIO
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A replica skips writes only while Django loads the site. With a cluster: tests/cluster/run/test_loading.py."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

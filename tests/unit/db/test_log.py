@@ -1,7 +1,5 @@
 """Log records, with a handler that writes to the database."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from contextlib import suppress

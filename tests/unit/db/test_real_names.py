@@ -1,7 +1,5 @@
 """At run time, NAME is the file that the backend opens. A test run keeps NAME, so each test starts a process."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 A script stands in for ssh. It connects to nothing, and describes one machine.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -3,8 +3,6 @@
 Stubs replace the programs that need root. tests/system/deploy/test_upgrade.py runs without them.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import shlex

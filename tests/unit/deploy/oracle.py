@@ -1,7 +1,5 @@
 """A site that writes in each way: in its settings, in `ready()`, in a migration, and in the view of "/"."""
 
-from __future__ import annotations
-
 import select
 import socket
 import sqlite3

@@ -1,7 +1,5 @@
 """The ways in which a site changes files and reaches services. The site of oracle.py has a copy of this module."""
 
-from __future__ import annotations
-
 import ctypes
 import io
 import logging.handlers
@@ -142,6 +140,6 @@ def attempt(names: list[str], directory: str, port: int) -> list[str]:
                 ALL_FILES[name](Path(directory, name))
             else:
                 ALL_SERVICES[name](port)
-        except (OSError, sqlite3.Error, subprocess.CalledProcessError):
+        except OSError, sqlite3.Error, subprocess.CalledProcessError:
             failed.append(name)
     return failed

@@ -1,7 +1,5 @@
 """Empty packages, for uv and pip without a network."""
 
-from __future__ import annotations
-
 from importlib import metadata
 from pathlib import Path
 from zipfile import ZipFile

@@ -1,7 +1,5 @@
 """A value of the site's own settings reaches the machines, or the deploy names it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The advice for a write into the read-only release. tests/cluster and tests/system show the kernel's part."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

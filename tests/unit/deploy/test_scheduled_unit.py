@@ -1,7 +1,5 @@
 """The shell command of templates/scheduled.service, without systemd."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

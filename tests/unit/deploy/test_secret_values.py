@@ -1,7 +1,5 @@
 """The keys that two releases accept, and the values in an environment file that is written again."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import subprocess

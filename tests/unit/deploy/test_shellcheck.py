@@ -1,7 +1,5 @@
 """ShellCheck on the shell scripts. Silence a finding only on its line, and give the reason."""
 
-from __future__ import annotations
-
 import subprocess
 from dataclasses import replace
 from pathlib import Path

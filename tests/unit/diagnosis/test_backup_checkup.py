@@ -1,7 +1,5 @@
 """Findings about a backup directory that fails. tests/cluster/backup/test_checkup.py covers the others."""
 
-from __future__ import annotations
-
 import os
 import threading
 from pathlib import Path

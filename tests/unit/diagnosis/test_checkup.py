@@ -1,7 +1,5 @@
 """Findings that need another user or timing. tests/cluster/test_check_command.py covers the others."""
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

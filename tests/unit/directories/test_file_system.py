@@ -1,7 +1,5 @@
 """Orders of requests that a real mount shows only by chance, so these tests call the methods in place of Linux."""
 
-from __future__ import annotations
-
 import errno
 import os
 import struct

@@ -1,7 +1,5 @@
 """The targets of symbolic links, and links in the first copy and in an export."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

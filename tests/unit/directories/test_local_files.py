@@ -1,7 +1,5 @@
 """The local files that a mount hides."""
 
-from __future__ import annotations
-
 import errno
 import os
 import time

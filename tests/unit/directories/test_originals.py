@@ -1,7 +1,5 @@
 """The move of local files to DATA_PATH. The error of a second file system is a fake."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A node whose LiteFS applies nothing. The cluster is faked, because these errors take long on real nodes."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """A replica's first copy. The supervisors between both ends are a fake; tests/cluster/directories has real ones."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import Mock
 

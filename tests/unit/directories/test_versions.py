@@ -1,7 +1,5 @@
 """Tables of version 1, as the formats 7 to 10 have written them."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Iterator
 from pathlib import Path

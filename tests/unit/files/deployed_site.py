@@ -1,7 +1,5 @@
 """The settings of a deployed site in this process, and that site's own URLs."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """`litefs_files` with links in a shared directory, for which a local one stands."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from datetime import timedelta

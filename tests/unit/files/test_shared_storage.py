@@ -1,7 +1,5 @@
 """Views that change files through the default storage of a deployed site."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 They show orders of failures that real nodes cannot be made to keep. With real ones: tests/cluster/forwarding.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

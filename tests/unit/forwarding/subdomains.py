@@ -1,7 +1,5 @@
 """A middleware like those of django-hosts and django-tenants."""
 
-from __future__ import annotations
-
 from django.http import HttpRequest
 
 from tests.support.project.compatibility import MiddlewareMixin

@@ -1,7 +1,5 @@
 """The steps of a forwarded request, without a cluster. With one: tests/cluster/forwarding."""
 
-from __future__ import annotations
-
 import errno
 import os
 import time

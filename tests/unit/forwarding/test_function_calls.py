@@ -1,7 +1,5 @@
 """The format of calls with @runs_on_primary. On a cluster: tests/system/third_party/test_api.py."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

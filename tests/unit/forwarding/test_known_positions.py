@@ -1,7 +1,5 @@
 """A visitor sends the position cookie for minutes. LiteFS is a fake here, to count the reads of its position."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """What a view leaves running counts until its end, for a planned change of the primary."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

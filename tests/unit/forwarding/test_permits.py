@@ -1,7 +1,5 @@
 """Many writes wait for a primary. With real servers: tests/cluster/forwarding/test_workers.py."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, nullcontext

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import time
 from multiprocessing import get_context
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A view starts at most once, and a page in READS at most twice. With real nodes: tests/cluster/forwarding."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 from contextlib import closing

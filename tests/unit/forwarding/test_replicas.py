@@ -1,7 +1,5 @@
 """The requests that a replica answers itself: files and READS, also in an outage."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any

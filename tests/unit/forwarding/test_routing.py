@@ -1,7 +1,5 @@
 """Where a view may run, and how often. With real packages: tests/system/third_party."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Limits for waiting requests. With real servers: tests/faults/table.py."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, nullcontext

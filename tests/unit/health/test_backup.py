@@ -1,7 +1,5 @@
 """Reports and problems of the backup. tests/cluster/backup/test_state.py uses real nodes."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import asdict, replace
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The wait for a node that does not answer. Real sockets stand for its machine, and a fake for this node's Raft."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """What the record of the in-sync nodes means. On real nodes: tests/faults/test_standby_reports.py."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, replace
 from datetime import UTC, datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """All nodes find the same problems, and each has a documented rule."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

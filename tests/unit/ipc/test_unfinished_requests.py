@@ -1,7 +1,5 @@
 """The locks by which requests and a planned change of the primary see each other."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

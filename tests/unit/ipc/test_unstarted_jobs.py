@@ -1,7 +1,5 @@
 """A claim counts as given back only if its job can never start."""
 
-from __future__ import annotations
-
 import fcntl
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The wait of a cron job, through outages that would take an hour. The clock and the node's states are fakes."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import ExitStack, nullcontext

@@ -1,7 +1,5 @@
 """The claims of cron jobs. tests/cluster/run/test_cron.py tries them on a cluster."""
 
-from __future__ import annotations
-
 import pytest
 from django.db import connection
 

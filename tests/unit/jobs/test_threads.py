@@ -1,7 +1,5 @@
 """Threads that a site starts while it loads. Django loads once, so this needs a process. The role is a fake."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """LiteFSClient with answers that a healthy LiteFS never gives. Real nodes: tests/cluster."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

@@ -1,7 +1,5 @@
 """Parts that need no running LiteFS. tests/mount/test_mount.py covers the others."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

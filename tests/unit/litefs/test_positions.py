@@ -3,8 +3,6 @@
 Their comparison: tests/unit/cluster/raft/rules/test_in_sync.py and tests/unit/cluster/election/test_candidacy.py.
 """
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

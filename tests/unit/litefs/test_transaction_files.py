@@ -1,7 +1,5 @@
 """Reading LiteFS's transaction files. With real ones: tests/mount/test_damage_check.py and test_export.py."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 

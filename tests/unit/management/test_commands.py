@@ -1,7 +1,5 @@
 """litefs_restore, litefs_backups and the restore of litefs_deploy, with a backup and no node."""
 
-from __future__ import annotations
-
 import io
 import re
 from collections.abc import Iterator

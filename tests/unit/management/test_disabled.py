@@ -1,7 +1,5 @@
 """Commands that need LiteFS, with LITEFS["ENABLED"] False."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

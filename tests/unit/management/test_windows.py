@@ -1,7 +1,5 @@
 """The commands on an imitation of Windows: a Python with its sys.platform, and without the modules of Unix."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

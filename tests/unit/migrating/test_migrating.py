@@ -1,7 +1,5 @@
 """No operation of a migration runs twice or is skipped. tests/mount/commands/test_migrate.py adds LiteFS."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

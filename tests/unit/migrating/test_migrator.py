@@ -1,7 +1,5 @@
 """The waits of litefs_migrate. tests/mount/commands/test_migrate.py has real nodes."""
 
-from __future__ import annotations
-
 import math
 from types import SimpleNamespace
 

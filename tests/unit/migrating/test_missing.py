@@ -1,7 +1,5 @@
 """A database that hangs or fails after the mount has responded. That moment needs a fake."""
 
-from __future__ import annotations
-
 import threading
 from unittest.mock import Mock
 

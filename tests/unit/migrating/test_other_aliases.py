@@ -1,7 +1,5 @@
 """A data migration on a site with several databases. The price is 5, and Django's own `migrate` makes it 500."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from textwrap import indent
 

@@ -1,7 +1,5 @@
 """Health checks in states that take real nodes too long to reach. Others: tests/cluster/forwarding/test_health.py."""
 
-from __future__ import annotations
-
 import json
 import socket
 from typing import Any

@@ -1,7 +1,5 @@
 """The metrics that exist, and the files that use them."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

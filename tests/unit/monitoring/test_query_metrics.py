@@ -1,7 +1,5 @@
 """Metrics of queries, with django-prometheus. With real nodes: tests/cluster/run/test_metrics.py."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The page of the example project's demonstration, without running nodes."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

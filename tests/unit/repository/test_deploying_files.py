@@ -1,7 +1,5 @@
 """The containers of the example project and of the documentation."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """The reference in docs/ is complete, and quotes the messages of the code."""
 
-from __future__ import annotations
-
 import ast
 import re
 from argparse import SUPPRESS, ArgumentParser

@@ -1,7 +1,5 @@
 """The table of faults has each time of the manual, and each fault of the soak test."""
 
-from __future__ import annotations
-
 import math
 import re
 

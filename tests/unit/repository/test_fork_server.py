@@ -1,7 +1,5 @@
 """A fork behaves like a new Python process."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

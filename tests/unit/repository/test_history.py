@@ -1,7 +1,5 @@
 """Each kind of wrong history is found, and nothing in a correct one."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The Markdown files work in a repository's viewer, and all references to them are right."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from functools import cache

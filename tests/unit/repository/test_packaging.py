@@ -1,7 +1,5 @@
 """The instructions for pip, and the description for PyPI."""
 
-from __future__ import annotations
-
 import re
 from configparser import ConfigParser
 

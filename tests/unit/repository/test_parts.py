@@ -1,7 +1,5 @@
 """Each test runs somewhere: in a part of `.ci/run exhaustive` if it has that marker, and otherwise in CI."""
 
-from __future__ import annotations
-
 import configparser
 import re
 import shlex

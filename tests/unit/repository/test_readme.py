@@ -1,7 +1,5 @@
 """The settings and commands of the README. system/package/test_tutorial.py runs those of `litefs_local`."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import subprocess

@@ -4,8 +4,6 @@ The formats of single files and messages are pinned beside their other tests (`t
 tests/faults/test_releases.py has whole nodes.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

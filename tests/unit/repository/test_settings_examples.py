@@ -1,7 +1,5 @@
 """The settings in docs/howto/by_hand.md, added to a site whose own settings contain tuples."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """The judges of the soak test find each kind of wrong result, and its plans cover all that it can do."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable, Iterator
 from contextlib import closing

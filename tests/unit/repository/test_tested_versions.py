@@ -1,7 +1,5 @@
 """The versions for which W026 gives no warning are those that CI tests."""
 
-from __future__ import annotations
-
 import re
 from configparser import ConfigParser
 from importlib import metadata

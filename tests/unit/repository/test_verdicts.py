@@ -1,7 +1,5 @@
 """Which tests run again and which may be skipped, with the project's configuration of pytest."""
 
-from __future__ import annotations
-
 import os
 import platform
 import subprocess

@@ -1,7 +1,5 @@
 """Real gunicorn workers with the site of `site.py`, and short limits."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Settings and URLs of a site without LiteFS. Views that wait go on when the file `gate` in SITE_PATH exists."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import gc

@@ -1,7 +1,5 @@
 """The gate's decisions, with a fake clock."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from unittest.mock import Mock
 

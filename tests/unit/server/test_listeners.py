@@ -1,7 +1,5 @@
 """The filter with which a stopping worker lets no further handshake begin."""
 
-from __future__ import annotations
-
 import socket
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """If the stock worker finishes some traffic within 30 s, ours gives the same responses."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace

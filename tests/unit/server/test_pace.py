@@ -1,7 +1,5 @@
 """When the gate runs one page at a time, with a fake clock."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

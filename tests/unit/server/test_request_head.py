@@ -1,7 +1,5 @@
 """Reading a request's head. With real servers: test_workers.py."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """Slow visitors, crowds and views that hang, on real workers."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """The commit locks of databases that are not in the settings."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

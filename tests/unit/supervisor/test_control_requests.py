@@ -1,7 +1,5 @@
 """A check of the databases that fails. The node is a fake: a real one cannot be made to fail at just this moment."""
 
-from __future__ import annotations
-
 import errno
 from unittest.mock import Mock
 

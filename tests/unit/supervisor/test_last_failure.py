@@ -1,7 +1,5 @@
 """The stored reason of a failure. tests/cluster/run/test_last_failure.py has a real node."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

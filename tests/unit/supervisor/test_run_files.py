@@ -1,7 +1,5 @@
 """When files of RUN_PATH cannot be restored. On real nodes: tests/faults/test_run_files.py."""
 
-from __future__ import annotations
-
 import itertools
 import resource
 import shutil

@@ -1,7 +1,5 @@
 """Parts of the supervisor that do not need LiteFS. The whole supervisor: tests/cluster/run."""
 
-from __future__ import annotations
-
 import logging
 import os
 import re
@@ -361,7 +359,7 @@ time.sleep(1000)
 def status(pid: int) -> str:
     try:
         return Path(f"/proc/{pid}/status").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return "State:\tZ"
 
 

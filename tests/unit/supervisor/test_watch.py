@@ -1,7 +1,5 @@
 """A watch whose thread dies. Errors in a check, on real nodes: tests/faults/test_threads.py."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The status of a witness. Real ones run in tests/cluster/run/."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The packages are fakes here. tests/system/third_party has the real gevent."""
 
-from __future__ import annotations
-
 import sys
 from types import SimpleNamespace
 

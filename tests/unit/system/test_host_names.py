@@ -1,7 +1,5 @@
 """A fake stands in for getaddrinfo(). tests/faults/test_hanging_dns.py has the real resolver."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A signal handler's exception in Thread.start(). It can leave a lock taken there."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

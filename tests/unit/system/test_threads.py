@@ -1,7 +1,5 @@
 """Every thread and task recovers from an error, or ends its process. On real nodes: faults/test_threads.py."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import subprocess

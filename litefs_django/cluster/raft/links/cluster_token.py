@@ -8,8 +8,6 @@ the backup process:
 litefs_run removes the file at its start, so a node that starts from a copied disk does not have the token.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from contextlib import suppress
@@ -106,5 +104,5 @@ def forget_token(run_path: Path) -> None:
 def _read(path: Path) -> _Tokens:
     try:
         return from_json(_Tokens, json.loads(path.read_bytes()))
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return _Tokens()

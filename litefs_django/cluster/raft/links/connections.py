@@ -3,8 +3,6 @@
 A message is JSON, after its length in four bytes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import deque

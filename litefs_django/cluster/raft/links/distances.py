@@ -1,7 +1,5 @@
 """Measures the round trip to each node with the hellos that the nodes exchange anyway."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """The message with which nodes greet each other, and the settings that they must agree on."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, TypedDict

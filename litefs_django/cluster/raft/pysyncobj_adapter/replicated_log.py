@@ -6,8 +6,6 @@ There are two clocks. Each time that is stored in PySyncObj is a `steady_time`, 
 module and of the transport are `monotonic`, which also shows for how long the process was stopped.
 """
 
-from __future__ import annotations
-
 import _socket
 import json
 import math

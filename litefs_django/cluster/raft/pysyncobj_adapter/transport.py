@@ -20,8 +20,6 @@ Elections
 - A node votes only for candidates whose member list is not older than its own.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping, Sequence
 from time import monotonic
@@ -269,7 +267,7 @@ class LeaseTransport(Transport):
         if message["type"] == "hello" and self._hello_content(message) == self._last_hellos.get(node):
             try:
                 times = HelloTimes.read(message)
-            except (ValueError, TypeError):
+            except ValueError, TypeError:
                 # `_on_hello` refuses the node.
                 return False
             self._owner.on_times(node.id, times)
@@ -308,7 +306,7 @@ class LeaseTransport(Transport):
         try:
             hello = Hello.read(message)
             problem = disagreement(self._owner.name, self._owner.hello(), node.id, hello)
-        except (ValueError, TypeError, LookupError):
+        except ValueError, TypeError, LookupError:
             problem = f"{node.id} sent an invalid message. Run the same version of litefs_django on all nodes."
         return hello, problem
 

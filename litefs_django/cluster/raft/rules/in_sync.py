@@ -5,8 +5,6 @@ record is in the replicated state, and each node stores it, because that state i
 `InSync.allows` is the rule for the election.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace

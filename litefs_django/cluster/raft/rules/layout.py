@@ -3,8 +3,6 @@
 A distance is the time of a round trip, in seconds. No guarantee depends on it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field

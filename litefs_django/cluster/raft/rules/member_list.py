@@ -1,7 +1,5 @@
 """The member list: the nodes that vote. supervisor/DESIGN.md ("Changing the members") has the rules."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Any

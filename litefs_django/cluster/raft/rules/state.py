@@ -9,8 +9,6 @@ During an upgrade, two releases run side by side. They ignore unknown fields, so
 ignore unknown commands: propose a new command only once all members support it (Hello.version).
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Mapping
@@ -220,7 +218,7 @@ def decode(text: str | bytes) -> Command | None:
             return None
         kind = _COMMANDS[fields.pop("command")]
         command = from_json(kind, fields)
-    except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
+    except ValueError, KeyError, TypeError, AttributeError, RecursionError:
         return None
     return command if _is_typed(command) else None
 

@@ -4,8 +4,6 @@ All times are seconds, and are never compared with another machine's. A holder's
 which includes suspends. ExpiryTimer and VotePermission get the time of steady_clock.py, which does not jump.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection
 from dataclasses import dataclass, field

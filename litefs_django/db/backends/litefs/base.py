@@ -1,7 +1,5 @@
 """An alias of `litefs_django.db.backends.sqlite3`."""
 
-from __future__ import annotations
-
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 
 __all__ = ["DatabaseWrapper"]

@@ -4,8 +4,6 @@ LiteFS changes a database only while it has all locks, and updates its position 
 them. So a check after the start of a read sees each change that the read sees, with any kind of lease.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import struct

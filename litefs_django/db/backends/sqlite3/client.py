@@ -1,7 +1,5 @@
 """`manage.py dbshell`: read-only on a replica."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 from contextlib import closing

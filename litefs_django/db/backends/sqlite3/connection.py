@@ -4,8 +4,6 @@ Each method of sqlite3's connection that reads, writes or commits is replaced he
 rules that the replacements follow, and explains the terms.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import sys
 from contextlib import closing

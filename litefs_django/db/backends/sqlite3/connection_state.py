@@ -1,7 +1,5 @@
 """SQLite's per-connection state. Groups and connection reuse must leave no trace in it."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import suppress
 from typing import Any

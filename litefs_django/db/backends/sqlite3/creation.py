@@ -1,7 +1,5 @@
 """Test databases: in memory, which needs no LiteFS, or on the mount with a TEST NAME."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from pathlib import Path
 from typing import Any

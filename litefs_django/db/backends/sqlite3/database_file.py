@@ -1,7 +1,5 @@
 """A database on the mount: its path, and this node's role as the file shows it."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The causes behind Django's OperationalError on LiteFS, and their effect on the current request."""
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Features that differ from Django's SQLite backend, and the tests of Django's that do not apply."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from functools import cached_property

@@ -1,7 +1,5 @@
 """Closes a stale connection from another thread, at a moment when its own thread does not use it."""
 
-from __future__ import annotations
-
 import sqlite3
 from typing import Any
 from weakref import ref

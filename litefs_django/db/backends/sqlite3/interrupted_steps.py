@@ -10,8 +10,6 @@ An outermost atomic() block takes these steps. The exception can arrive between 
 4. set_autocommit(True) sets sqlite3's mode, which commits an open transaction, and then Django's `autocommit`.
 """
 
-from __future__ import annotations
-
 import sys
 
 from django.db.backends.sqlite3 import base

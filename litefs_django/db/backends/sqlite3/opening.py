@@ -1,7 +1,5 @@
 """Opening a database on the mount: mode=ro on a replica, mode=rw on the primary, never as a plain file."""
 
-from __future__ import annotations
-
 import fcntl
 import inspect
 import os

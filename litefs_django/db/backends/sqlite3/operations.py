@@ -1,7 +1,5 @@
 """SQLite operations that must not fail when LiteFS stops."""
 
-from __future__ import annotations
-
 import sqlite3
 from typing import Any
 

@@ -4,8 +4,6 @@ Opening a database on LiteFS takes longer than the queries of a small page. With
 always under ASGI, each request opens one.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import sys

@@ -5,8 +5,6 @@ while it was cut off. The commands of this app may read them, so one that finds 
 confirmation as a commit. For the site's own code, the backend asks for it (saved_reads.py).
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Django's cursors for a guarded connection: they run a statement again on a new connection if their own was stale."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Any

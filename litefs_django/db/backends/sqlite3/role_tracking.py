@@ -1,7 +1,5 @@
 """Decides if a connection is stale: LiteFS has stopped, changed its role, or replaced or deleted the database."""
 
-from __future__ import annotations
-
 import sqlite3
 from dataclasses import dataclass
 from enum import StrEnum
@@ -132,7 +130,7 @@ class RoleTracker:
             return True
         try:
             return not self.is_writable and self.changes.has_jumped()
-        except (OSError, ValueError):  # LiteFS has stopped, or the connection's thread has closed the descriptors
+        except OSError, ValueError:  # LiteFS has stopped, or the connection's thread has closed the descriptors
             return False
 
     def raise_if_stale(self) -> None:

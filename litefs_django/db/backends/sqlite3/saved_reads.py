@@ -6,8 +6,6 @@ have mailed a link to its row by then, and the next primary gives the row's id t
 A result waits only if the database has changed since the connection's last wait.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

@@ -5,8 +5,6 @@ rest: the caller asks SQLite with EXPLAIN (`explains_write`), but never for a PR
 a statement is a write, which costs a read the writer lock.
 """
 
-from __future__ import annotations
-
 import re
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """The kind of a statement on its connection. Rejects statements that would break LiteFS."""
 
-from __future__ import annotations
-
 import sqlite3
 from functools import partial
 from pathlib import Path

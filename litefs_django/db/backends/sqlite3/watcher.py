@@ -4,8 +4,6 @@ Once per second, it closes stale and surplus connections, releases stray locks, 
 replication.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import threading

@@ -4,8 +4,6 @@ Nodes do not start faster in a test. So REPORT_TIMEOUT and COOL_DOWN are short o
 exists.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 

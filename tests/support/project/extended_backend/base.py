@@ -1,7 +1,5 @@
 """A project's ENGINE that combines this backend with another one, like GeoDjango's for SpatiaLite."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.db.backends.sqlite3 import base, features, operations

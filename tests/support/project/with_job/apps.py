@@ -1,7 +1,5 @@
 """An app that starts a thread in ready(), which works off the rows that are due."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

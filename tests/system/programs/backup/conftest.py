@@ -1,7 +1,5 @@
 """Storage for backups: a directory, and a real S3 server."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Litestream, which restores the backups."""
 
-from __future__ import annotations
-
 import subprocess
 from datetime import UTC, datetime
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A local S3 server, SeaweedFS, behind a proxy that makes it slow, full or unreachable."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import json

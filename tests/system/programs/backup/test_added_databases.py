@@ -1,7 +1,5 @@
 """Databases that the site adds while it runs, and that are in no DATABASES."""
 
-from __future__ import annotations
-
 import json
 import time
 from datetime import UTC, datetime

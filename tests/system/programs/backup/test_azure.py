@@ -1,7 +1,5 @@
 """The backup in Azurite, Microsoft's emulator of Azure's storage."""
 
-from __future__ import annotations
-
 import base64
 import hmac
 import os

@@ -1,7 +1,5 @@
 """The findings of litefs_check about a real S3 server."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

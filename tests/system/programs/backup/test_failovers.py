@@ -1,7 +1,5 @@
 """The backup of a cluster whose primary changes, and restores of each second with writes."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import time

@@ -1,7 +1,5 @@
 """The unmodified Litestream restores each moment of a backup."""
 
-from __future__ import annotations
-
 import random
 import sqlite3
 import time

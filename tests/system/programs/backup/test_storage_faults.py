@@ -1,7 +1,5 @@
 """A real node whose object storage is slow, full or unreachable, or answers some requests with errors."""
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ They follow the answers that dns-lexicon has recorded in its tests/fixtures/cass
 documentation. Each publishes its zone in BIND.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

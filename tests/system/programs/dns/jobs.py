@@ -1,7 +1,5 @@
 """Runs jobs in the test's process, and reads the result from BIND."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager

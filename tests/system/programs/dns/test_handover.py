@@ -1,7 +1,5 @@
 """The first deploy's jobs. BIND is the name server of each imitated provider."""
 
-from __future__ import annotations
-
 import threading
 from dataclasses import replace
 from pathlib import Path

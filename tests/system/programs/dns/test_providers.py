@@ -1,7 +1,5 @@
 """The jobs at BIND, and at imitations of Cloudflare and Hetzner. "lexicon" is Lexicon's own code for Cloudflare."""
 
-from __future__ import annotations
-
 import socket
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """LiteFS's requests to Consul, and the responses."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from types import SimpleNamespace

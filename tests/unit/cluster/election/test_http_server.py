@@ -1,7 +1,5 @@
 """The lease process's HTTP server, on a real socket."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import closing

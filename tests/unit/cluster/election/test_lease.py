@@ -1,7 +1,5 @@
 """The lease when Raft does not answer. The Raft member is fake: a real one cannot be stopped at such moments."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

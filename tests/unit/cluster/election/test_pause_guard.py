@@ -1,7 +1,5 @@
 """Confirmation of the role. With real nodes: tests/faults/test_clock.py."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import cast
 

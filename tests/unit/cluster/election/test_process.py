@@ -1,7 +1,5 @@
 """The lease process: its configuration, the connections between its parts, and errors at the start."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

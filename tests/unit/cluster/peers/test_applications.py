@@ -1,7 +1,5 @@
 """Connections to the application servers. Real ones run in tests/cluster/."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -3,8 +3,6 @@
 With relays: tests/unit/cluster/replication/test_relay.py.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 import subprocess

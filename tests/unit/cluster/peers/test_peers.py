@@ -1,7 +1,5 @@
 """Node reports with answers that a real LiteFS never gives. Real ones: tests/cluster/test_status.py."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from http.server import BaseHTTPRequestHandler

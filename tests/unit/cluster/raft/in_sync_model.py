@@ -8,15 +8,13 @@ and lets each node win the lease that is allowed to. After an orderly stop, a no
 allowed until the next primary has changed the record. Option --mistake breaks one rule, which the search must notice.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from functools import cache
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from litefs_django.cluster.raft.rules.in_sync import NO_RECORD, InSync
 from litefs_django.litefs.positions import Position, parse_positions
@@ -27,7 +25,6 @@ MISTAKES = ("anybody wins", "enters early", "forgets who is complete", "forgets 
 
 # The transactions of a node, by number.
 History = tuple[int, ...]
-State = TypeVar("State")
 
 
 class Limits(NamedTuple):
@@ -198,7 +195,7 @@ def _failures(cluster: Cluster, limits: Limits) -> Iterator[Cluster]:
         yield cluster._replace(primary=None, writing_on=cluster.writing_on | {cluster.primary}, following=frozenset())
 
 
-def explore(
+def explore[State](
     first: State, following: Callable[[State], Iterable[State]], is_wrong: Callable[[State], bool]
 ) -> tuple[int, list[State]]:
     """Return the number of states, and the shortest way to a wrong one."""

@@ -1,7 +1,5 @@
 """Raft members in processes: `python -m tests.unit.cluster.raft.members CONFIG` runs one."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

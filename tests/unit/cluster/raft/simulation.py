@@ -1,7 +1,5 @@
 """Raft members in this process, with a simulated clock and network."""
 
-from __future__ import annotations
-
 import json
 import logging
 from collections import deque

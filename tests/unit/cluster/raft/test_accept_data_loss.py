@@ -1,7 +1,5 @@
 """--accept-data-loss, on a simulated network."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

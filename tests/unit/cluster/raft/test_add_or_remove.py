@@ -1,7 +1,5 @@
 """Changes of the members with lost messages, restarts and elections, on a simulated network."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from pathlib import Path

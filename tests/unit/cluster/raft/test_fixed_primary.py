@@ -1,7 +1,5 @@
 """A fixed primary as the only member of a simulated cluster."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 

@@ -1,7 +1,5 @@
 """The report of a node whose LiteFS has stopped answering. LiteFS, the member and the clock are fakes."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock

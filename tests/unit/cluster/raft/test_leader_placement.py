@@ -1,7 +1,5 @@
 """Which node leads Raft, and when an election begins, on a simulated network."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random

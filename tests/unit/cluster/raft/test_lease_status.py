@@ -1,7 +1,5 @@
 """The status of the lease as JSON, which processes of different releases exchange."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, replace
 from typing import Any

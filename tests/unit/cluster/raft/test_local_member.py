@@ -1,7 +1,5 @@
 """Raft members in processes, and one in this process that gets messages of a leader."""
 
-from __future__ import annotations
-
 import signal
 import socket
 import time

@@ -1,7 +1,5 @@
 """The permission to vote, on a simulated network."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """LiteFS is asked for its positions only if its files have changed."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import Mock
 

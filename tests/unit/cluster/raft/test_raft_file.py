@@ -1,7 +1,5 @@
 """The Raft file on disk."""
 
-from __future__ import annotations
-
 import json
 import stat
 from dataclasses import fields

@@ -1,7 +1,5 @@
 """Timers on a node whose clock jumps or runs fast. With real nodes: tests/faults/test_clock.py."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 

@@ -1,7 +1,5 @@
 """The thread and the time of Raft's steps. simulation.py checks which steps use the disk."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """The data that a primary's LiteFS sends to a replica's, made by hand."""
 
-from __future__ import annotations
-
 
 def frame(stream: int, data: bytes, kind: int = 0) -> bytes:
     """Return an HTTP/2 frame."""

@@ -1,7 +1,5 @@
 """The files that a replica passes to the next primary. tests/faults/test_synchronous.py has real ones."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What readers learn about LiteFS's waits. It is a fake, because a real one cannot be held in each of these states."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Waiting transactions, found from fake events: real ones do not arrive in a chosen order."""
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`pump` between real sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import socket

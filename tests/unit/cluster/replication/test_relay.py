@@ -3,8 +3,6 @@
 tests/mount/test_relay.py has real LiteFS.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging

@@ -1,7 +1,5 @@
 """Requests to another node's LiteFS and supervisor through the relays."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable, Mapping

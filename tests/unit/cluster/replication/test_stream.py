@@ -1,7 +1,5 @@
 """Transactions in LiteFS's stream, whatever the parts are in which its data arrives."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

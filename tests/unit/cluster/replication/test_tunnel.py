@@ -1,7 +1,5 @@
 """Forwarded requests through two real relays, under WSGI and ASGI."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable, Iterator

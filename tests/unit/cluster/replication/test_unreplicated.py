@@ -1,7 +1,5 @@
 """Saving and deleting LTX files. The files are minimal; tests/cluster/raft/test_raft.py has real ones."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

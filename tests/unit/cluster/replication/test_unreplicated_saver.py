@@ -1,7 +1,5 @@
 """Saving transactions when the lease changes. tests/cluster/raft/test_raft.py has real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -10,8 +10,6 @@ With --outcomes, former primaries also decide the fate of their last commits. A 
 and no primary may have a lost one. With --no-alone, a primary never drops its last standby.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import sys

@@ -1,7 +1,5 @@
 """The rules of synchronous replication, in every order of events."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """The outcome of a former primary's last commits."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

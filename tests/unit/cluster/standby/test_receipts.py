@@ -1,7 +1,5 @@
 """What a replica confirms to the primary, and when its earlier confirmations are no longer true."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """The shared memory between the lease process and writers."""
 
-from __future__ import annotations
-
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Which transactions of the spool a node applies before it takes over. tests/faults/test_power_cuts.py uses LiteFS."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path

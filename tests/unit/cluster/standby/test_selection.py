@@ -1,7 +1,5 @@
 """The primary's choice of its standby, and what commits wait for."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Callable, Sequence

@@ -1,7 +1,5 @@
 """The spool's file, whatever part of a write has reached the disk."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The last step of litefs_move on LiteFS. A plain file stands for the mount, and the import is a fake."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing

@@ -1,7 +1,5 @@
 """The command line of litefs_deploy, up to the choice of a subcommand."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 from unittest.mock import Mock

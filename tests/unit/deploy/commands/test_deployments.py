@@ -1,7 +1,5 @@
 """Which site a command reaches, and with which secrets."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

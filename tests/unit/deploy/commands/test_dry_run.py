@@ -1,7 +1,5 @@
 """The migrations in the plan of a real project. model/test_dry_run.py compares plans with runs."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

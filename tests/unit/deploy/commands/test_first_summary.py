@@ -1,7 +1,5 @@
 """The summary that the owner confirms before the first deploy."""
 
-from __future__ import annotations
-
 from typing import Any
 from unittest.mock import Mock
 

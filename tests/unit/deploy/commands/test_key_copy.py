@@ -1,7 +1,5 @@
 """The copy of the generated SECRET_KEY in the environment file."""
 
-from __future__ import annotations
-
 import stat
 import subprocess
 from pathlib import Path

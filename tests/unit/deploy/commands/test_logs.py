@@ -1,7 +1,5 @@
 """The options of --logs. tests/system/deploy/test_first_year.py uses them with a real journal."""
 
-from __future__ import annotations
-
 import json
 import time
 from typing import Any

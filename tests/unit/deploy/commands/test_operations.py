@@ -1,7 +1,5 @@
 """The parts of the operations that need no machine. tests/system/deploy/test_first_year.py runs them all."""
 
-from __future__ import annotations
-
 import io
 import json
 import tarfile
@@ -26,7 +24,6 @@ from litefs_django.deploy.machines.facts import Facts
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.packing.machine_list import copy_without_machines, without_machines
 from litefs_django.deploy.packing.rendering import render
-from litefs_django.deploy.packing.requirements import Requirements
 from litefs_django.deploy.rollout import deploying
 from litefs_django.deploy.rollout.deploying import Choices, Rollout
 from litefs_django.deploy.rollout.history import History
@@ -366,15 +363,12 @@ def test_only_abandon_lost_without_a_primary_drops_members(
     assert check_machines(cluster, monkeypatch).startswith("web4 is a member") == bool(primary)
 
 
-@pytest.mark.parametrize(
-    ("python", "message"),
-    [("3.9.2", r"litefs_django needs 3\.11.* on it\.$"), ("3.11.2", r'requires 3\.12.* or write ">=3\.11" there')],
-)
-def test_the_advice_for_an_old_python(deployed: MakeCluster, python: str, message: str) -> None:
-    cluster = deployed(1)
-    cluster.machines[0].facts = Facts(python=python)
-    with pytest.raises(DeployError, match=message):
-        preflight._check_python(cluster, Requirements(root=Path(), python=(3, 12)))
+@pytest.mark.parametrize(("system", "is_refused"), [("debian 11", True), ("ubuntu 22.04", True), ("debian", False)])
+def test_a_system_whose_python_is_too_old_for_root(deployed: MakeCluster, system: str, is_refused: bool) -> None:
+    (machine,) = deployed(1).machines
+    machine.facts = Facts(os=system, os_family=["debian"], has_systemd=True, has_fuse=True, architecture="x86_64")
+    with pytest.raises(DeployError, match="too old") if is_refused else nullcontext():
+        preflight._check_system(machine)
 
 
 def test_a_new_machine_makes_no_majority(deployed: MakeCluster) -> None:

@@ -1,7 +1,5 @@
 """What a first deploy prints, and what it leaves out."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from litefs_django.deploy.common.visit import Response, page_problem

@@ -1,7 +1,5 @@
 """The times and the commands of SCHEDULE. This machine's systemd-analyze interprets the times."""
 
-from __future__ import annotations
-
 import pytest
 
 from litefs_django.deploy.common.site import in_zone

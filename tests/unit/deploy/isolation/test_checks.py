@@ -1,7 +1,5 @@
 """The checks on the owner's computer have production's secrets, and change nothing real."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.deploy.checkout import FIRST

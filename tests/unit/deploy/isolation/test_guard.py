@@ -1,7 +1,5 @@
 """The guard stops each way of the oracle, and ordinary code still works."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

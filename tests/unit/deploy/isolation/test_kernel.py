@@ -1,7 +1,5 @@
 """Landlock's layers together. Each restricts its thread for good, so the tests use a child process."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The rehearsal's processes, on plain files. tests/system/deploy/test_untried.py runs them on a machine."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """The parts of litefs_local that need no node."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

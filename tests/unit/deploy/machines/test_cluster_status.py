@@ -1,7 +1,5 @@
 """The status of a cluster, as the deploy reads it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from litefs_django.deploy.machines.cluster_status import Lease, Node, Status

@@ -1,7 +1,5 @@
 """Machines that ssh would misread. A stand-in resolves them, so that no name server is asked."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from unittest.mock import Mock

@@ -4,8 +4,6 @@ frozen/ has them as the release of that format has written them, for one site: i
 backup, and a deploy has replaced its API_KEY "leaked". Where a format has intents, an operation is unfinished.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """When a closed port stops a deploy. tests/system/deploy/test_refusals.py has a real firewall."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Visits over real TLS on the loopback interface. A mock answers in place of ssh."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The real machine.sh in a temporary directory. A script stands in for ssh, and prints text as a login script may."""
 
-from __future__ import annotations
-
 import io
 import os
 import re

@@ -1,7 +1,5 @@
 """Runs the real code of litefs_deploy on a World. Stand-ins replace ssh, the project, the visit, threads and time."""
 
-from __future__ import annotations
-
 import io
 import itertools
 import sys

@@ -1,7 +1,5 @@
 """The replacement of a machine, the undo of a restore, and the report after an interruption."""
 
-from __future__ import annotations
-
 import re
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """--noinput alone loses no data, and a job that runs again goes no further back."""
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 from unittest.mock import Mock

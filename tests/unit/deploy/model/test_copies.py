@@ -1,7 +1,5 @@
 """Which machine keeps a copy, and how a restore gets it. test_interruptions.py interrupts such a restore."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The plan of --dry-run agrees with the run that follows it."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from pathlib import Path

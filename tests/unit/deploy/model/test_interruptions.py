@@ -3,8 +3,6 @@
 tests/system/deploy replays an interrupted rollback and an interrupted restore on real machines.
 """
 
-from __future__ import annotations
-
 import pickle
 import re
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The machines whose server may start without litefs_migrate."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

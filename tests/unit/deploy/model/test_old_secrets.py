@@ -1,7 +1,5 @@
 """No way back revives a replaced secret silently, and a lost environment file can be written again."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import Mock, create_autospec
 

@@ -1,7 +1,5 @@
 """The refusals of `remove`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

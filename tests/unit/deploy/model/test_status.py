@@ -1,7 +1,5 @@
 """The words of `status`, and that its advice mends each problem at the first try."""
 
-from __future__ import annotations
-
 import re
 import threading
 import time

@@ -1,7 +1,5 @@
 """Machines of an earlier format. tests/system/deploy/test_upgrade.py upgrades real ones."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock

@@ -3,8 +3,6 @@
 Replication takes no time, and a majority elects a primary at once.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import tarfile

@@ -1,7 +1,5 @@
 """The rehearsal's pages, on plain files. tests/system/deploy/test_rehearsed_pages.py runs them on a machine."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from contextlib import closing

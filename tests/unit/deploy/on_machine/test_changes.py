@@ -1,7 +1,5 @@
 """The processes of a deployed machine sleep until something changes. A missed event makes a test time out."""
 
-from __future__ import annotations
-
 import errno
 import json
 import os

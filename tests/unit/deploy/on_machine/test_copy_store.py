@@ -1,7 +1,5 @@
 """The store of the kept copies, and the thread that starts the daily one. The disk's size is a fake."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The move of uploads out of the database. tests/system/deploy/test_upgrade.py moves those of a real site."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """The reader that a deploy's files call for."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import Mock
 

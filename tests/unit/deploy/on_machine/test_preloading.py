@@ -1,7 +1,5 @@
 """Real processes pause and resume. tests/system/deploy has the hold around them."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """The rehearsal refuses on its plain copy what the backend refuses on LiteFS."""
 
-from __future__ import annotations
-
 import pytest
 
 from litefs_django.deploy.isolation.rules import Isolation

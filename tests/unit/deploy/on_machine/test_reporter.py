@@ -1,7 +1,5 @@
 """What a deployed machine reports, through a real control socket. tests/system/deploy adds systemd and Caddy."""
 
-from __future__ import annotations
-
 import json
 import os
 import socket

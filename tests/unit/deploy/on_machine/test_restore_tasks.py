@@ -1,7 +1,5 @@
 """The check of a restored copy's migrations. tests/unit/management/test_commands.py makes the copies."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The log of a deployed site. Each site runs in a process of its own, because LOGGING is global."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """What machine.sh has written when it syncs. A function stands in for `sync`, and lists the files that it covers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

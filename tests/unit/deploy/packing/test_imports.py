@@ -1,7 +1,5 @@
 """A deploy loads the site a dozen times, so each needless import counts."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """LITEFS_DEPLOY, the environment file and the files of the project."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

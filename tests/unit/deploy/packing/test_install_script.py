@@ -1,7 +1,5 @@
 """templates/install, with the real pip and a directory of empty packages."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Lock files. uv writes its own here. The others follow those of Poetry 2.5 and Pipenv 2026."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

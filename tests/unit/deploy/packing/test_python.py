@@ -1,7 +1,5 @@
 """Which Python the machines get. The real uv reads lists of builds that these tests write."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """The hashes by which a deploy decides what it installs and restarts."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 from typing import Any

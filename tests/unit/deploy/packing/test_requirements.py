@@ -1,7 +1,5 @@
 """The choice of the file with the dependencies, the formats without a lock, and what follows from the lines."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The real uv, with empty packages in a directory or on a server on loopback."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import shutil

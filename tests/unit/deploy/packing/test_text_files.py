@@ -1,7 +1,5 @@
 """The user's files mean the same, however an editor has saved them."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The settings that the first deploy writes."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.machine import ROOT

@@ -1,7 +1,5 @@
 """Who can open an upload on the machines, and the lines that a deploy suggests for it."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

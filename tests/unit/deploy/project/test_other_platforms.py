@@ -1,7 +1,5 @@
 """The commands that a first deploy quotes from a Procfile and a Dockerfile."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The settings that a module for development extends."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The variables that the settings read, and the machines lack."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from textwrap import dedent
 from typing import Any

@@ -1,7 +1,5 @@
 """The first deploy asks who may read the uploads."""
 
-from __future__ import annotations
-
 import io
 from typing import Any
 

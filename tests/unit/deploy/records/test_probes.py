@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler

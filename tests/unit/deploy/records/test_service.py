@@ -1,7 +1,5 @@
 """When the service asks the provider, and what it reports. tests/system/programs/dns has the providers."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 from pathlib import Path

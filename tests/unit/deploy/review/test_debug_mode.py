@@ -1,7 +1,5 @@
 """Settings that get their values for development on the machines (E116)."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The review of a release finds a Debug Toolbar that every visitor would see."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """Applies each hint of a deploy that prints code, and compares the site before and after."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Mapping

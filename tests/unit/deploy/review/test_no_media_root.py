@@ -1,7 +1,5 @@
 """Django accepts `MEDIA_ROOT = None` in a site that keeps its uploads elsewhere."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """`litefs_check --site`, litefs_local and the deploy report the same."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Settings that name directories which are not the project's: those of installed packages, and of the machines."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The workers that a site's settings need."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 from pathlib import Path

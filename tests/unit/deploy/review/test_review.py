@@ -1,7 +1,5 @@
 """What litefs_deploy finds in a site before it changes a machine, and whether its advice works."""
 
-from __future__ import annotations
-
 import re
 
 import django

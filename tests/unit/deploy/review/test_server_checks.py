@@ -1,7 +1,5 @@
 """Caches, sessions, queues and channel layers that expect a server on localhost."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

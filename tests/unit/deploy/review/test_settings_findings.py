@@ -1,7 +1,5 @@
 """Findings that need only the values of the settings, and what their lines do."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Errors of a change of the data, with mocks in place of the machines."""
 
-from __future__ import annotations
-
 from unittest.mock import MagicMock, Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """The deploy's part in DNS, with mocks in place of the machines and the provider."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

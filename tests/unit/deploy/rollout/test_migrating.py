@@ -1,7 +1,5 @@
 """What a deploy says and asks after the rehearsal. tests/system/deploy/test_large.py measures the estimates."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The checks of restored data, on plain files. tests/system/deploy/test_other_clusters.py adds machines."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import nullcontext
 from pathlib import Path

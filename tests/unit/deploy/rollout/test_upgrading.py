@@ -1,7 +1,5 @@
 """The programs that an upgrade runs in a release, with a real project. model/test_upgrade.py has their order."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

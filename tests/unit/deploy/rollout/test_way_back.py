@@ -1,7 +1,5 @@
 """The tasks around a rollback, on plain files. tests/mount/commands/test_migrate.py adds LiteFS."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The files of a first deploy, and the report of those that the site has written on the machines."""
 
-from __future__ import annotations
-
 import io
 import os
 import re

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from tests.unit.database import django_db_setup
 
 __all__ = ["django_db_setup"]

@@ -3,8 +3,6 @@
 MEDIA_ROOT is a plain directory here. tests/cluster/directories/test_signed_urls.py uses a mount.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import time

@@ -1,7 +1,5 @@
 """Who can read an upload of a deployed site under MEDIA_URL. tests/unit/files has the storage itself."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.unit.deploy.checkout import FIRST, Checkout

@@ -1,7 +1,5 @@
 """The versions of names in a shared directory's database, and the return of single files from a copy of it."""
 
-from __future__ import annotations
-
 import shutil
 import stat
 import tempfile

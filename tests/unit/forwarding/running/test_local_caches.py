@@ -1,7 +1,5 @@
 """A node shows nothing that it has cached in an earlier role."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path

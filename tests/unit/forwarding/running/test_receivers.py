@@ -1,7 +1,5 @@
 """The site's receivers of request_started and request_finished. With a cluster: test_request_cycle.py."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

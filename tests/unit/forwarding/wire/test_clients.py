@@ -1,7 +1,5 @@
 """The HTTP client against a server that sends prepared responses, which real servers rarely send."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import http.client

@@ -1,7 +1,5 @@
 """Forwarding under ASGI: threads, and visitors that leave."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

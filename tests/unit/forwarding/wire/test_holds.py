@@ -1,7 +1,5 @@
 """A replica holds writes while the primary waits for a migration. With nodes: tests/cluster/forwarding."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

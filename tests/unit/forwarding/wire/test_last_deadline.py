@@ -1,7 +1,5 @@
 """The watchdog must know for how long any request still waits for a primary that is alive."""
 
-from __future__ import annotations
-
 import time
 from math import inf
 from types import SimpleNamespace

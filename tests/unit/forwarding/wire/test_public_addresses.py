@@ -1,7 +1,5 @@
 """No client of a node's URL connects to a public address without TLS. DNS and the connections are fakes."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import socket

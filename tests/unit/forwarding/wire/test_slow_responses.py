@@ -1,7 +1,5 @@
 """Both HTTP clients wait beyond their timeout only while the server answers health checks."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

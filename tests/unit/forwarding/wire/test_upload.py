@@ -1,7 +1,5 @@
 """Bodies on a disk with room for 20 MB. The clock and the disk's size are fakes, and the files are real."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

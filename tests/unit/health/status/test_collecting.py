@@ -1,7 +1,5 @@
 """The status of a cluster, from facts that the test provides."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 
 import pytest

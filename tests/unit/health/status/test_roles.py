@@ -1,7 +1,5 @@
 """The reasons for the nodes' roles."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """litefs_check without a running LiteFS. tests/cluster/test_check_command.py has real nodes."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """litefs_migrate without LiteFS. tests/mount/commands/test_migrate.py has the rest."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

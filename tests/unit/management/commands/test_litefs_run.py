@@ -1,7 +1,5 @@
 """litefs_run without LiteFS. tests/cluster/run has the rest."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """litefs_status when no node answers. tests/cluster/test_status.py has real clusters."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """On real nodes: tests/cluster/run/test_stop.py."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Requests for a switchover at moments that a real LiteFS cannot be held in: between primaries, or in a handoff."""
 
-from __future__ import annotations
-
 from contextlib import ExitStack
 from itertools import chain, repeat
 from pathlib import Path

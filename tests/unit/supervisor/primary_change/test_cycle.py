@@ -1,7 +1,5 @@
 """The cycle over hours, with fake nodes and a fake clock. On real nodes: tests/faults/test_unfit_nodes.py."""
 
-from __future__ import annotations
-
 from concurrent.futures import Future
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Each reason for a change of the primary, against each defect of a successor."""
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import replace
 from typing import Any

@@ -1,7 +1,5 @@
 """Which changes of the primary count as unplanned."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """The time for which a better node has to be stable."""
 
-from __future__ import annotations
-
 from litefs_django.supervisor.primary_change.preference import MEMORY, WAITS, Preference
 
 

@@ -1,7 +1,5 @@
 """What a primary concludes from the other nodes' answers, and how long it waits for them."""
 
-from __future__ import annotations
-
 import time
 from unittest.mock import Mock
 

@@ -3,8 +3,6 @@
 With real ones: tests/cluster/raft/test_switchover.py.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 from collections.abc import Callable, Iterator

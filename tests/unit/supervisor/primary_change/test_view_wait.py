@@ -1,7 +1,5 @@
 """For which work a planned change waits, and which requests it holds back meanwhile. The clock is a fake."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The process that repeats the writes which a site has skipped on a replica."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import Mock
 

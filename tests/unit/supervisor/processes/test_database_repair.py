@@ -1,7 +1,5 @@
 """Which crashes of LiteFS count as damage, and when it may start. On real nodes: tests/cluster/raft/test_damage.py."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """For which nodes a starting one waits. The other nodes' answers are fakes; tests/cluster/directories has real ones."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from pathlib import Path

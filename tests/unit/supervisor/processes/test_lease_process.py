@@ -1,7 +1,5 @@
 """LeaseProcess with small programs instead of the real process, which tests/cluster/raft/test_raft.py runs."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Faults of LiteFS that were seen on busy machines, and cannot be caused on purpose."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from types import SimpleNamespace

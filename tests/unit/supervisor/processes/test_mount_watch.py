@@ -1,7 +1,5 @@
 """How often the supervisor reads LiteFS's special files. A plain directory stands in for the mount."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """The messages are those of LiteFS's source. tests/cluster/run/test_start.py reads the log of a real one."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

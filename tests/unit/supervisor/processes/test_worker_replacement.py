@@ -1,7 +1,5 @@
 """The server after a change of its node's role. Most tests use a process with its name and its signal handlers."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

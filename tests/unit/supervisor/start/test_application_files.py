@@ -1,7 +1,5 @@
 """The directory for the metrics. With real nodes: tests/cluster/run/test_metrics.py."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

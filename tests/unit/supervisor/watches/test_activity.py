@@ -1,7 +1,5 @@
 """Slow work is not taken for work that hangs. With real disks: tests/faults/test_broken_node.py."""
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

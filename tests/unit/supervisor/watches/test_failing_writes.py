@@ -1,7 +1,5 @@
 """Transactions that block the writes, with real locks and a fake LiteFS. On real nodes: faults/test_broken_node.py."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import closing

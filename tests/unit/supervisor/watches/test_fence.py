@@ -1,7 +1,5 @@
 """Fencing with a fake LiteFS that hangs on demand. With a real one: tests/faults."""
 
-from __future__ import annotations
-
 import errno
 import threading
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The facts for a restart of LiteFS. On real nodes: faults/test_broken_node.py and cluster/run/test_failures.py."""
 
-from __future__ import annotations
-
 import time
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path

@@ -1,7 +1,5 @@
 """When a server fails, and when that is no reason for a handover."""
 
-from __future__ import annotations
-
 import math
 import os
 import signal

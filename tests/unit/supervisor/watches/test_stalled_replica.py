@@ -1,7 +1,5 @@
 """When a replica counts as stalled. The nodes are fakes, because each case would take minutes with real ones."""
 
-from __future__ import annotations
-
 import math
 from functools import partial
 from pathlib import Path

@@ -8,8 +8,6 @@ The thread of `watcher.py` asks LiteFS once per second if replication is blocked
 also reports such a read to the other readers (`making_room.py`).
 """
 
-from __future__ import annotations
-
 import math
 import os
 import sqlite3

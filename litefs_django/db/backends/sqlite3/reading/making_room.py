@@ -8,8 +8,6 @@ A *pause* is a time in which new reads wait. Each process computes the pauses fr
 coincide on the whole machine. A long pause is *futile* while a read runs that would outlast it (`long_reads.py`).
 """
 
-from __future__ import annotations
-
 import os
 import time
 

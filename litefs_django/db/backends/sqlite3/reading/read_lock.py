@@ -12,8 +12,6 @@ Once per second, all processes of the machine release the lock for 50 ms. Otherw
 the primary: for that, no read transaction may be open during a commit.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import sys

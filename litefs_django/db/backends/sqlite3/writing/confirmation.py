@@ -4,12 +4,10 @@ A *TXID* is LiteFS's number for a transaction. A *grant* is the number of one no
 grant, the same TXID can belong to another transaction.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from litefs_django import metrics
 from litefs_django.cluster.standby.received_file import ReceivedFile
@@ -25,8 +23,6 @@ from litefs_django.exceptions import CommitOutcomeUnknown
 from litefs_django.litefs.transaction_files import follow_files, has_file, is_end_of_wal
 from litefs_django.system.errors import MountError
 from litefs_django.system.interrupts import run_with_cleanup
-
-T = TypeVar("T")
 
 # Seconds to wait for a missing TXID, and between checks. The counted commit may be dbshell's, and still running.
 _TXID_TIMEOUT = 1.0
@@ -288,7 +284,7 @@ class Confirmation:
             finally:
                 self.pending = None
 
-    def run_waiting_once(self, work: Callable[[], T]) -> T:
+    def run_waiting_once[T](self, work: Callable[[], T]) -> T:
         """Return `work()`, whose commits wait together, at its end."""
 
         def run() -> T:
@@ -307,7 +303,7 @@ class Confirmation:
 
         return run_with_cleanup(end, run)
 
-    def iterate_rows(self, rows: Iterable[T]) -> Iterator[T]:
+    def iterate_rows[T](self, rows: Iterable[T]) -> Iterator[T]:
         """Yield the site's rows within `run_waiting_once`. The iterator's own commits wait at once, as usual."""
         self._waits_later = False
         for row in rows:

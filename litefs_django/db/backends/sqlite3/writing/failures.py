@@ -1,7 +1,5 @@
 """The errors of a write. Each one says whether something may have been saved."""
 
-from __future__ import annotations
-
 import sqlite3
 
 from litefs_django import metrics

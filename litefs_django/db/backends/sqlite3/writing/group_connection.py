@@ -1,7 +1,5 @@
 """The connection on which groups run. The site's code never sees it (../DESIGN.md, "Groups")."""
 
-from __future__ import annotations
-
 import math
 import secrets
 import sqlite3

@@ -1,7 +1,5 @@
 """Lets single statements that wait at the same time share one commit (../DESIGN.md, "Groups")."""
 
-from __future__ import annotations
-
 import copy
 import os
 import sqlite3

@@ -15,21 +15,17 @@ rolled back, by ROLLBACK TO or because a statement fails, this has two side effe
    refused.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from array import array
 from collections.abc import Callable
 from contextlib import suppress
 from time import thread_time
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from litefs_django.db.backends.sqlite3.role_tracking import RoleTracker
 from litefs_django.db.backends.sqlite3.writing.wal_index import WalIndex, committed_frames, read_salt
 from litefs_django.litefs import wal
-
-T = TypeVar("T")
 
 # KiB of changed pages that SQLite keeps in memory. Few transactions change more, and only they can have side effects.
 _LIMIT = 65536
@@ -91,7 +87,7 @@ class SpillGuard:
         if _HAS_WRONG_CHECKSUMS:
             self._forbid()
 
-    def run(self, statement: Callable[[], T]) -> T:
+    def run[T](self, statement: Callable[[], T]) -> T:
         """Run a statement inside a transaction, and record if it fails."""
         began = thread_time()
         try:

@@ -1,7 +1,5 @@
 """Waits until the cluster has decided if it keeps a transaction that the standby has not confirmed."""
 
-from __future__ import annotations
-
 import time
 
 from litefs_django.cluster.standby.outcomes import read_outcomes

@@ -4,8 +4,6 @@ All writers wait for the holder, and it loses the GIL at each system call. The p
 time, for the rest of its request. It can do that work during the next COMMIT, which does not need the GIL.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -1,7 +1,5 @@
 """Waits until the standby has received what a connection has committed or read (cluster/standby/)."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterator
@@ -87,7 +85,7 @@ def has_received_all(database_file: DatabaseFile) -> bool:
             # Either the database does not exist, or LiteFS has stopped.
             return database_file.mount.device() is not None
         received = database_file.received_file(database_file.node_file.generation())
-    except (MountError, LiteFSUnavailable):
+    except MountError, LiteFSUnavailable:
         return False
     return not position.txid or received.has_received(name, position.txid)
 

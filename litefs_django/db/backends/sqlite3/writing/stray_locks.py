@@ -5,8 +5,6 @@ them, LiteFS refuses, but keeps those before it locked (v0.5.14, db.go: TryLocks
 can then neither send a copy of the database nor follow another primary.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 from contextlib import suppress

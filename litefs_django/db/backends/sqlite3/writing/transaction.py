@@ -14,8 +14,6 @@ a statement in autocommit mode. `run` does step 7, and releases the locks after 
 itself refuses writes, because the database is opened read-only.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import sys
 import time
@@ -23,7 +21,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from traceback import walk_stack
-from typing import TypeVar
 
 from litefs_django.db import current_request
 from litefs_django.db.backends.sqlite3.database_file import Role
@@ -43,8 +40,6 @@ from litefs_django.db.backends.sqlite3.writing.write_locks import (
 )
 from litefs_django.exceptions import NotPrimaryError
 from litefs_django.system.interrupts import run_with_cleanup
-
-T = TypeVar("T")
 
 
 class Transaction:
@@ -72,7 +67,7 @@ class Transaction:
             return False
         return not self._role.has_changed and not self._role.is_unusable()
 
-    def run(self, kind: StatementKind, statement: Callable[[], T], requests: Requests = ()) -> T:
+    def run[T](self, kind: StatementKind, statement: Callable[[], T], requests: Requests = ()) -> T:
         """Run anything but a plain read, with the locks and checks that its kind needs.
 
         If the statement commits, record that in `requests`, which then must not run again.
@@ -131,7 +126,7 @@ class Transaction:
                 return True
         return False
 
-    def _run_watched(self, statement: Callable[[], T]) -> T:
+    def _run_watched[T](self, statement: Callable[[], T]) -> T:
         """Let the supervisor see if the statement hangs (supervisor/watches/failing_writes.py)."""
         if not self.locks.has_writer_lock:
             return statement()
@@ -142,7 +137,7 @@ class Transaction:
             self._role.writes_file.end_statement()
             stray_locks.note_write(self._role.database_file, self._role.device)
 
-    def _run_on_primary(self, kind: StatementKind, statement: Callable[[], T], requests: Requests) -> T:
+    def _run_on_primary[T](self, kind: StatementKind, statement: Callable[[], T], requests: Requests) -> T:
         if not self.connection.in_transaction:
             # Forget the last transaction here, too: SQLite may have ended it by itself, after an error in a read.
             self.spill_guard.close_buffer()
@@ -162,7 +157,7 @@ class Transaction:
             return self._write_and_commit(statement, requests)
         return self._begin(kind, statement)
 
-    def _run_on_replica(self, kind: StatementKind, statement: Callable[[], T]) -> T:
+    def _run_on_replica[T](self, kind: StatementKind, statement: Callable[[], T]) -> T:
         """Run the statement on the read-only connection. If SQLite refuses a write, raise an error that says why."""
         was_in_transaction = self.connection.in_transaction
         if kind is StatementKind.BEGIN_WRITE and not was_in_transaction:
@@ -186,7 +181,7 @@ class Transaction:
 
     # The steps.
 
-    def _begin(self, kind: StatementKind, statement: Callable[[], T]) -> T:
+    def _begin[T](self, kind: StatementKind, statement: Callable[[], T]) -> T:
         """Begin a write transaction: by a BEGIN or, with AUTOCOMMIT=False, for the first DML statement."""
         request = current_request.get()
         try:
@@ -211,7 +206,7 @@ class Transaction:
                 raise
             raise StaleConnection("LiteFS has stopped.") from error
 
-    def _lock_database(self, begin: Callable[[], T], waited: float) -> T:
+    def _lock_database[T](self, begin: Callable[[], T], waited: float) -> T:
         """Run BEGIN IMMEDIATE. LiteFS can change the database while SQLite waits for the lock."""
         result = self._execute(begin, waited=waited)
         try:
@@ -224,7 +219,7 @@ class Transaction:
         self._role.writes_file.record_transaction()
         return result
 
-    def _write(self, statement: Callable[[], T]) -> T:
+    def _write[T](self, statement: Callable[[], T]) -> T:
         """Run a write inside a transaction, which may have begun without the writer lock."""
         waited = 0.0
         if not self.locks.has_writer_lock:
@@ -234,7 +229,7 @@ class Transaction:
             self._changes_before = self.connection.total_changes
         return self._execute(lambda: self.spill_guard.run(statement), waited=waited)
 
-    def _commit(self, statement: Callable[[], T], requests: Requests) -> T:
+    def _commit[T](self, statement: Callable[[], T], requests: Requests) -> T:
         """Run COMMIT, or a RELEASE that may commit, and confirm the result."""
         role = self._role
         changes_before = self._changes_before
@@ -257,7 +252,7 @@ class Transaction:
             self.confirmation.confirm(began, has_changed_rows=self.connection.total_changes != changes_before)
         return result
 
-    def _write_and_commit(self, statement: Callable[[], T], requests: Requests) -> T:
+    def _write_and_commit[T](self, statement: Callable[[], T], requests: Requests) -> T:
         """Run a write in autocommit mode. SQLite commits within the statement, so it needs both locks at once."""
         standby_wait.wait_while_missing(self._role.database_file, self._role.received_file)
         waited = self._take_writer_lock(with_commit_lock=True)
@@ -273,7 +268,7 @@ class Transaction:
         self.confirmation.confirm(began, has_changed_rows=self.connection.total_changes != changes_before)
         return result
 
-    def _execute(self, statement: Callable[[], T], *, commits_for: Requests | None = None, waited: float = 0.0) -> T:
+    def _execute[T](self, statement: Callable[[], T], *, commits_for: Requests | None = None, waited: float = 0.0) -> T:
         """Run the statement, and translate the errors that LiteFS has caused.
 
         Pass the requests as `commits_for` if it may commit. `waited` is the part of the timeout that is used up.
@@ -283,7 +278,7 @@ class Transaction:
             self.locks.end_precedence()
         try:
             return run_with_remaining_timeout(waited, self.connection, statement)
-        except (OverflowError, UnicodeEncodeError):
+        except OverflowError, UnicodeEncodeError:
             # sqlite3 could not bind a parameter, so the statement has not run.
             self.confirmation.cancel()
             raise
@@ -329,7 +324,7 @@ class Transaction:
         waited += time.monotonic() - began
         return self.locks.ignore_if_short(waited)
 
-    def _explain_timeout(self, take_lock: Callable[[], T]) -> T:
+    def _explain_timeout[T](self, take_lock: Callable[[], T]) -> T:
         """Take a lock. If that fails because LiteFS has stopped, and the lock's holder hangs, raise that error."""
         try:
             return take_lock()

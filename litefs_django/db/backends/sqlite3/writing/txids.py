@@ -1,7 +1,5 @@
 """Finds the TXID of the last commit in the WAL index without a request to LiteFS (../DESIGN.md, "The last TXID")."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import NamedTuple
 from weakref import WeakKeyDictionary

@@ -7,8 +7,6 @@ also rewrites both files without SQLite. ../DESIGN.md describes each case.
 `index` and `log` are file descriptors.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re
@@ -176,7 +174,7 @@ class WalIndex:
             if self._fits_files(header) or _is_locked(index, _WRITE_LOCK) or _read(index, _HEADER.size) != header:
                 return False
             _invalidate(index, time.monotonic())
-        except (sqlite3.Error, OSError):  # LiteFS has stopped, or is exporting the database
+        except sqlite3.Error, OSError:  # LiteFS has stopped, or is exporting the database
             return False
         return True
 
@@ -291,7 +289,7 @@ class WalIndex:
             try:
                 # The same file as on the mount, where each read would be a request to LiteFS.
                 self._wal = os.open(file.settings.data_path / "dbs" / file.path.name / "wal", os.O_RDONLY)
-            except (PermissionError, FileNotFoundError):  # another user, or a container without DATA_PATH
+            except PermissionError, FileNotFoundError:  # another user, or a container without DATA_PATH
                 self._wal = os.open(f"{file.path}-wal", os.O_RDONLY)
         return index, self._wal
 

@@ -5,8 +5,6 @@ role or stopping LiteFS, only during a commit and its confirmation. So an open t
 the site's code runs. A connection takes the writer lock first.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 import sys
@@ -15,7 +13,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 from weakref import WeakSet, ref
 
 from litefs_django import metrics
@@ -23,8 +21,6 @@ from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.db.backends.sqlite3.writing.precedence import Precedence
 from litefs_django.system.file_lock import ADDED_DATABASES, FileLock, ShouldGiveUp, commit_lock_path, writer_lock_path
 from litefs_django.system.interrupts import run_with_cleanup
-
-T = TypeVar("T")
 
 _FROZEN = 0.5  # seconds after its deadline at which a wait shows that the whole process has stood still
 
@@ -105,7 +101,7 @@ class WriteLocks:
         run_with_cleanup(lock.close, self._acquire, lock, deadline, should_give_up)
         return lock.has_waited
 
-    def run_having_waited(self, seconds: float, work: Callable[..., T], *args: Any) -> T:
+    def run_having_waited[T](self, seconds: float, work: Callable[..., T], *args: Any) -> T:
         """Return `work(*args)`, in which these seconds count towards the timeout."""
 
         def run() -> T:
@@ -187,7 +183,7 @@ def _as_lock_file_error(path: Path, error: OSError) -> sqlite3.OperationalError:
     )
 
 
-def run_with_remaining_timeout(waited: float, connection: sqlite3.Connection, statement: Callable[[], T]) -> T:
+def run_with_remaining_timeout[T](waited: float, connection: sqlite3.Connection, statement: Callable[[], T]) -> T:
     """Run a statement after `waited` seconds for a lock, with what is left of SQLite's own timeout.
 
     SQLite only waits for programs that write without the writer lock.

@@ -1,7 +1,5 @@
 """Runs the jobs of APScheduler."""
 
-from __future__ import annotations
-
 import signal
 
 from apscheduler.schedulers.blocking import BlockingScheduler

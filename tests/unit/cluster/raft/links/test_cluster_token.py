@@ -1,7 +1,5 @@
 """The token lasts while any node runs, and only a primary whose data was checked keeps it."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

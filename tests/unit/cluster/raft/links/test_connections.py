@@ -1,7 +1,5 @@
 """Connections to slow and malicious members."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import pickle
@@ -65,7 +63,7 @@ class Leader:
         try:
             while self._connection.recv(65536):
                 pass
-        except (ConnectionError, ssl.SSLError):
+        except ConnectionError, ssl.SSLError:
             pass
 
 

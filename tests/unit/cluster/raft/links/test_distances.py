@@ -1,7 +1,5 @@
 """The measurement of round trips."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """The format of hellos, and the settings that nodes must agree on."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, replace
 from typing import Any

@@ -1,7 +1,5 @@
 """The private names of PySyncObj that the lease uses. An upgrade of PySyncObj fails here first."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Checks of a leader's messages."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

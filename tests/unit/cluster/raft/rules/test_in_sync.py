@@ -1,7 +1,5 @@
 """The record of the in-sync nodes: its rules, its file, and the comparison of positions."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from dataclasses import asdict, replace

@@ -1,7 +1,5 @@
 """The best node for each role, by distance and priority."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The commands of the lease, alone and in a model of a cluster that loses, repeats and delays them."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """Lease durations, voting after a start, and stalled numbers."""
 
-from __future__ import annotations
-
 import pytest
 
 from litefs_django.cluster.raft.rules.timing import (

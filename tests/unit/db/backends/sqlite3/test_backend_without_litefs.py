@@ -1,7 +1,5 @@
 """With LiteFS disabled the ENGINE is Django's sqlite3 backend, on any system."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A node's role from one stat. tests/mount/test_mount.py checks the mode bits of a real LiteFS."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Database errors that only the right moment can cause. tests/cluster has all others, with a real LiteFS."""
 
-from __future__ import annotations
-
 import sqlite3
 
 import pytest

@@ -1,7 +1,5 @@
 """A signal's exception in a rollback does not affect the thread's later requests."""
 
-from __future__ import annotations
-
 from contextvars import Context
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Without a standby, the role is the only confirmation. The node is a fake, so it can lose the role at this point."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 from litefs_django.db.backends.sqlite3.read_confirmation import ReadConfirmation

@@ -1,7 +1,5 @@
 """The tests of a site whose LITEFS is that of production. Nothing is mounted here, but the site's primary responds."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

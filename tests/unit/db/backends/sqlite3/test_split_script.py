@@ -1,7 +1,5 @@
 """`split_script` compared with SQLite's own sqlite3_complete()."""
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`classify_sql` compared with what SQLite itself does to a scratch file."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import sqlite3
@@ -311,7 +309,7 @@ def connect(path: Path) -> sqlite3.Connection:
 def run(connection: sqlite3.Connection, sql: str) -> bool:
     try:
         connection.execute(sql).fetchall()
-    except (sqlite3.Error, sqlite3.Warning):
+    except sqlite3.Error, sqlite3.Warning:
         return False
     return True
 

@@ -1,7 +1,5 @@
 """The checks that need no connection. With a real LiteFS: tests/mount/backend/test_primary.py."""
 
-from __future__ import annotations
-
 import sqlite3
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A deploy deletes only what it has installed."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Files that the site has written on one node, and the directories below STATIC_ROOT that share them."""
 
-from __future__ import annotations
-
 import json
 import os
 from dataclasses import asdict

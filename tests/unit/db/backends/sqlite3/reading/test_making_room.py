@@ -1,7 +1,5 @@
 """When new reads wait for LiteFS. tests/faults/test_busy_nodes.py has real readers."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 from unittest.mock import Mock

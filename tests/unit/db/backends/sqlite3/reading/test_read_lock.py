@@ -1,7 +1,5 @@
 """The read lock that a process keeps between queries, on a plain file."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import sqlite3

@@ -1,7 +1,5 @@
 """The errors of a write. A real LiteFS cannot be made to fail at these moments, so the role is a mock."""
 
-from __future__ import annotations
-
 import sqlite3
 from pathlib import Path
 from unittest.mock import Mock

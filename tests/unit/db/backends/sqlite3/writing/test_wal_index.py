@@ -3,8 +3,6 @@
 There is only one version so far, and SQLite rejects any other. So the tests change the version that the backend knows.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The timeout of the writer lock beside a thread that keeps the GIL."""
 
-from __future__ import annotations
-
 import ctypes
 import threading
 import time
