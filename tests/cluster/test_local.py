@@ -9,8 +9,10 @@ import subprocess
 import sys
 import urllib.error
 import urllib.request
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 
@@ -21,6 +23,7 @@ from tests.unit.deploy.oracle import Oracle
 
 pytestmark = pytest.mark.slow
 
+VISITOR = "127.0.0.3"  # the nodes connect from another address
 SITE = {
     "shop/settings.py": """
         MEDIA_ROOT, MEDIA_URL = BASE_DIR / "media", "media/"
@@ -57,6 +60,7 @@ SITE = {
             return HttpResponse(f"{cache.get('a', '')}{' '.join(names)} {default_storage.url('a.txt')}")
 
         urlpatterns += [path("", index), path("worker/<name>", lambda request, name: HttpResponse(cache.get(name, "")))]
+        urlpatterns += [path("ip", lambda request: HttpResponse(request.headers["X-Real-IP"]))]
     """,
     "media/a.txt": "upload",
     "collected/built.js": "built",
@@ -76,6 +80,13 @@ def wait_for_workers(local: Local, *nodes: str) -> list[str]:
 
     wait_until(lambda: all(each.startswith(nodes) for each in reports()), "the workers run on the primary")
     return [each.split()[1] for each in reports()]
+
+
+def real_ip(url: str) -> str:
+    """Return the X-Real-IP that the view gets from a visitor who claims another address."""
+    with closing(HTTPConnection(urlsplit(url).netloc, timeout=60, source_address=(VISITOR, 0))) as connection:
+        connection.request("GET", "/ip", headers={"X-Real-IP": "192.0.2.1", "X-Forwarded-For": "192.0.2.1"})
+        return connection.getresponse().read().decode()
 
 
 def is_running(pid: str) -> bool:
@@ -101,6 +112,8 @@ def test_a_project_with_its_data(local: Local, server: str) -> None:
         assert (name, local.get(second, url)) == ("old", "upload\n")
         assert "#content" in local.get(first, "/static/admin/css/base.css")
         assert local.get(first, "/static/built.js") == "built\n"
+        assert {real_ip(url) for url in local.urls.values()} == {VISITOR}
+        assert '"role"' in local.get(first, "/litefs/readiness")
         for path in ("/litefs/primary", "/media/a.txt"):
             with pytest.raises(urllib.error.HTTPError) as refused:
                 local.get(first, path)

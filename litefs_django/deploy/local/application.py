@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -18,6 +19,7 @@ from django.urls import get_resolver
 from django.utils._os import safe_join
 from django.views.static import serve
 
+from litefs_django.deploy.on_machine import real_ip
 from litefs_django.deploy.on_machine.application import import_application
 from litefs_django.deploy.on_machine.site_log import print_warnings
 from litefs_django.deploy.on_machine.trial import is_static
@@ -28,8 +30,29 @@ else:
     from django.middleware import MiddlewareMixin
 
 
+def wsgi(path: str) -> Callable[..., Any]:
+    """Load the WSGI application at the dotted `path`, and return its wrapper, for gunicorn."""
+    site = load(path)
+
+    def application(environ: dict[str, Any], start_response: Callable[..., object]) -> Any:
+        real_ip.set_in_environ(environ)
+        return site(environ, start_response)
+
+    return application
+
+
+def asgi(path: str) -> Callable[..., Any]:
+    """Load the ASGI application at the dotted `path`, and return its wrapper, for gunicorn."""
+    site = load(path)
+
+    async def application(scope: dict[str, Any], receive: Any, send: Any) -> None:
+        await site(real_ip.with_header(scope), receive, send)
+
+    return application
+
+
 def load(path: str) -> Any:
-    """Return the site's application, for gunicorn."""
+    """Return the site's application."""
     settings.INSTALLED_APPS  # noqa: B018  # loads the settings, before wsgi.py can name those of the real database
     application = import_application(path)
     get_resolver().url_patterns  # noqa: B018  # as on the machines, a site whose views cannot be imported does not start

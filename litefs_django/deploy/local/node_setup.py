@@ -21,7 +21,7 @@ from litefs_django.deploy.packing.import_paths import import_paths, is_in_projec
 SETTINGS = "litefs_django.deploy.local.cluster_settings"
 IMPORTED = "imported"  # the servers and the workers wait for this file in the workspace
 _CONFIG = "python:litefs_django.deploy.local.gunicorn_config"  # not the project's gunicorn.conf.py
-_LOAD = "litefs_django.deploy.local.application:load"
+_WRAPPERS = "litefs_django.deploy.local.application"
 # For sh: wait for the file in the first argument, and then run the others.
 _WHEN_EXISTS = 'until [ -e "$0" ]; do sleep 0.05; done; exec "$@"'
 
@@ -94,8 +94,10 @@ def _with_own_paths(disk: Disk, paths: list[Path]) -> dict[str, str]:
 def _server(port: int) -> list[str]:
     if asgi_application():
         worker = ["--worker-class=litefs_django.server.asgi.Worker"]
+        wrapper = "asgi"
     else:
         worker = ["--worker-class=litefs_django.server.wsgi.Worker", "--threads=16"]
+        wrapper = "wsgi"
     application = asgi_application() or settings.WSGI_APPLICATION or ""
     options = [f"--bind=127.0.0.1:{port}", "--workers=1", "--graceful-timeout=3", f"--config={_CONFIG}", *worker]
-    return [*ISOLATED_PYTHON, "-m", "gunicorn", *options, f"{_LOAD}({application!r})"]
+    return [*ISOLATED_PYTHON, "-m", "gunicorn", *options, f"{_WRAPPERS}:{wrapper}({application!r})"]

@@ -1,8 +1,8 @@
 """Wraps the site's WSGI or ASGI application for gunicorn. templates/gunicorn.conf.py-tpl calls `wsgi` or `asgi`.
 
 Requests come from Caddy through a Unix socket, which has no client address. Caddy sends the visitor's address as
-X-Forwarded-For, and the wrapper gives it to the site. It also refuses a request that has waited in the socket for too
-long.
+X-Forwarded-For, and the wrapper gives it to the site, also as X-Real-IP. It refuses a request that has waited in the
+socket for too long.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from django.utils.module_loading import import_string
 from litefs_django.conf import site_conf
 from litefs_django.deploy import pausing
 from litefs_django.deploy.layout import MAX_WAIT, NOT_SAVED, RETRY_AFTER
+from litefs_django.deploy.on_machine import real_ip
 from litefs_django.deploy.on_machine.site_log import print_warnings
 from litefs_django.forwarding import routing
 
@@ -57,6 +58,7 @@ def wsgi(path: str) -> Callable[..., Any]:
             start_response("503 Service Unavailable", _HEADERS)
             return [NOT_SAVED]
         environ["REMOTE_ADDR"] = environ.get("HTTP_X_FORWARDED_FOR", _LOCAL)
+        real_ip.set_in_environ(environ)
         return site(environ, start_response)
 
     return application
@@ -74,7 +76,7 @@ def asgi(path: str) -> Callable[..., Any]:
             await send({"type": "http.response.body", "body": NOT_SAVED})
             return
         client = headers.get(b"x-forwarded-for", b"").decode("latin-1") or _LOCAL
-        await site({**scope, "client": (client, 0)}, receive, send)
+        await site(real_ip.with_header({**scope, "client": (client, 0)}), receive, send)
 
     return application
 

@@ -56,12 +56,14 @@ def wait_until_used(node: Node, proxies: list[Proxy]) -> None:
 
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_headers_and_private_paths(site: Cluster, program: str, tmp_path: Path) -> None:
-    """Django sees the visitor's scheme and host. The visitor can neither set them, nor reach the health checks."""
+    """Django sees the visitor's scheme, host and address. A visitor can neither set them, nor reach the checks."""
     with Proxy(program, site.nodes, tmp_path) as proxy:
-        reply = proxy.fetch("GET", "/who/", headers=[("X-Forwarded-Proto", "http"), ("X-Forwarded-For", "192.0.2.1")])
+        forged = [("X-Forwarded-Proto", "http"), ("X-Forwarded-For", "192.0.2.1"), ("X-Real-IP", "192.0.2.1")]
+        reply = proxy.fetch("GET", "/who/", headers=forged)
         assert reply.json["url"] == f"https://{HOST}/who/"
         assert reply.json["secure"]
         assert reply.json["headers"]["X-Forwarded-For"].endswith("127.0.0.1")
+        assert reply.json["headers"]["X-Real-Ip"] == "127.0.0.1"
         for path in PRIVATE_PATHS:
             reply = proxy.fetch("GET", path)
             assert reply.status in (301, 404), path

@@ -5,6 +5,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from django.core.signals import got_request_exception
@@ -13,7 +14,7 @@ from django.test import Client
 
 from litefs_django.decorators import reads
 from litefs_django.deploy.layout import MAX_WAIT
-from litefs_django.deploy.on_machine import application
+from litefs_django.deploy.on_machine import application, real_ip
 from litefs_django.forwarding import routing
 
 AGES = pytest.mark.parametrize(("age", "runs"), [(MAX_WAIT - 10, True), (MAX_WAIT + 10, False)])
@@ -49,8 +50,39 @@ def test_asgi_request_that_has_waited(age: int, runs: bool) -> None:
         sent.append(message)
 
     headers = [(b"x-request-start", b"%d" % (time.time() - age)), (b"x-forwarded-for", b"192.0.2.1")]
-    asyncio.run(application.asgi(f"{__name__}.asgi_site")({"type": "http", "headers": headers}, None, send))
+    scope = {"type": "http", "path": "/", "headers": headers}
+    asyncio.run(application.asgi(f"{__name__}.asgi_site")(scope, None, send))
     assert sent[-1]["body"].startswith(b"192.0.2.1" if runs else b"Nothing was saved")
+
+
+def wsgi_real_ip(environ: dict[str, Any], start_response: Any) -> str | None:
+    return environ.get("HTTP_X_REAL_IP")
+
+
+@pytest.mark.parametrize(
+    ("environ", "address"),
+    [
+        ({"PATH_INFO": "/", "HTTP_X_FORWARDED_FOR": "192.0.2.1", "HTTP_X_REAL_IP": "forged"}, "192.0.2.1"),
+        ({"PATH_INFO": "/litefs/other", "HTTP_X_FORWARDED_FOR": "2001:db8::1"}, "2001:db8::1"),
+        ({"PATH_INFO": "/"}, "127.0.0.1"),  # the deploy's own visit
+        ({"PATH_INFO": "/litefs/readiness"}, None),
+    ],
+)
+def test_real_ip_under_wsgi(environ: dict[str, str], address: str | None) -> None:
+    assert application.wsgi(f"{__name__}.wsgi_real_ip")(environ, None) == address
+
+
+@pytest.mark.parametrize("kind", ["http", "websocket"])
+def test_real_ip_under_asgi(kind: str) -> None:
+    send = AsyncMock()
+    forwarded = (b"x-forwarded-for", b"192.0.2.1")
+    scope = {"type": kind, "path": "/", "headers": [(b"x-real-ip", b"forged"), forwarded, (b"x-real-ip", b"again")]}
+    asyncio.run(application.asgi(f"{__name__}.asgi_site")(scope, None, send))
+    assert send.call_args.args[0]["headers"] == [forwarded, (b"x-real-ip", b"192.0.2.1")]
+
+
+def test_a_lifespan_gets_no_headers() -> None:
+    assert real_ip.with_header({"type": "lifespan"}) == {"type": "lifespan"}
 
 
 @pytest.mark.parametrize("source", ["", "setting", "decorator"])
