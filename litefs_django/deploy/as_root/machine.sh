@@ -36,11 +36,12 @@ link_name() {
 }
 # Prints the output only after an error. So a lost connection does not end the command.
 quietly() { local output; output=$("$@" 2>&1 < /dev/null) || fail "$(tail -n 60 <<< "$output")"; }
-# write FILE [OPTIONS OF INSTALL]: replaces the file by stdin.
+# write FILE [OPTIONS OF INSTALL]: replaces the file by stdin. Without --data, the sync of uutils ignores its arguments,
+# and syncs all file systems. The data of a directory are its entries.
 write() {
     [[ " ${*:2} " = *" -m "* ]] || set -- "$@" -m 644 # the install of uutils accepts only one mode
-    install -D "${@:2}" /dev/null "$1.new"; cat > "$1.new"; sync "$1.new"; mv -T "$1.new" "$1"
-    sync "${1%/*}"
+    install -D "${@:2}" /dev/null "$1.new"; cat > "$1.new"; sync --data "$1.new"; mv -T "$1.new" "$1"
+    sync --data "${1%/*}"
 }
 # Stores what other programs have written. A plain sync would also wait for LiteFS's mount, and for a backup's NFS.
 sync_disks() { sync --file-system /etc /usr /var/lib "$SITE" "$STATE"; }
@@ -323,7 +324,7 @@ claim() {
 
 write_secrets() { write "$CONFIG/secrets" -m 640 -g litefs-site; }
 write_next_secret() { write "$CONFIG/next_secret" -m 600; }
-remove_next_secret() { rm -f "$CONFIG/next_secret"; sync "$CONFIG"; }
+remove_next_secret() { rm -f "$CONFIG/next_secret"; sync --data "$CONFIG"; }
 
 update_package_lists() {
     dpkg --configure --pending &> /dev/null < /dev/null || true
@@ -449,7 +450,7 @@ install_litefs() {
     write "$SITE/litefs-$1/part" -m 755
     "$SITE/litefs-$1/part" version > /dev/null
     mv "$SITE/litefs-$1/part" "$SITE/litefs-$1/litefs"
-    sync "$SITE/litefs-$1"
+    sync --data "$SITE/litefs-$1"
 }
 
 # install_release ID VENV [PACKAGE...] < ARCHIVE
@@ -811,12 +812,12 @@ remove_dns() {
     [ ! -e "$UNITS/litefs-site-dns.service" ] || systemctl --quiet disable --now litefs-site-dns
     rm -f "$UNITS/litefs-site-dns.service" "$CONFIG"/dns.json* "$DNS"/*.installed
     rm -rf "$DNS"
-    sync "$UNITS" "$CONFIG"
+    sync --data "$UNITS" "$CONFIG"
 }
 
 # Switching
 
-store_intent() { write "$SITE/intent.json" <<< "$1"; sync "$SITE"; }
+store_intent() { write "$SITE/intent.json" <<< "$1"; sync --data "$SITE"; }
 
 # switch ID PREVIOUS GENERATION. The server waits while there is no generation.
 switch() {
@@ -824,7 +825,7 @@ switch() {
     set_link previous "$2"
     set_link current "$1"
     if [ -n "$3" ]; then write "$SITE/generation" <<< "$3"; rm -f "$SITE/unswitched"; fi
-    sync "$SITE"
+    sync --data "$SITE"
 }
 
 # From now on, machines with a lower generation stop serving.
@@ -837,7 +838,7 @@ start_timers() {
     for file in "$SITE/current/$(node_name)"/*.timer; do
         if [ -e "$UNITS/${file##*/}" ] && systemctl --quiet is-enabled litefs-site; then
             systemctl --quiet enable --now "${file##*/}"
-            sync "$UNITS"/*.wants
+            sync --data "$UNITS"/*.wants
         fi
     done
 }
@@ -854,7 +855,7 @@ switch_migrated() { echo "$3" > "$DEPLOY/migrated"; switch_and_end_hold "$@"; }
 # No server starts until the next switch, not even after a reboot.
 pin() {
     [ -e "$SITE/unswitched" ] || link_name "$SITE/current" | write "$SITE/unswitched"
-    sync "$SITE"
+    sync --data "$SITE"
 }
 
 # change_data ID PREVIOUS GENERATION FUNCTION ...: prints nothing before its end, so a lost connection does not stop it.
@@ -906,7 +907,7 @@ export_databases() {
 restart() {
     date +%s > "$DEPLOY/since"
     systemctl --quiet enable litefs-site
-    sync "$UNITS"/*.wants
+    sync --data "$UNITS"/*.wants
     quietly systemctl restart litefs-site
     start_timers
 }
@@ -1154,7 +1155,7 @@ send_copy() { as_site tar --create --directory "$STATE/copies/$1" .; }
 receive_copy() {
     # shellcheck disable=SC2016 # the inner shell expands the variables
     as_site sh -ec 'umask 077; rm -rf "$0"; mkdir -p "$0" "${1%/*}"; tar --extract --directory "$0"
-        find "$0" -exec sync {} +; mv -T "$0" "$1"; sync "${1%/*}" "${0%/*}"' "$STATE/imported" "$STATE/copies/$1"
+        find "$0" -exec sync --data {} +; mv -T "$0" "$1"; sync --data "${1%/*}" "${0%/*}"' "$STATE/imported" "$STATE/copies/$1"
 }
 
 # unpack ID < TAR
