@@ -14,8 +14,10 @@ RUN=/run/litefs-site
 DEPLOY=/run/litefs-deploy
 DNS=/srv/litefs-dns
 CADDY=/var/lib/caddy/.local/share/caddy
+CADDY_VERSION=2.11.9 # the tests run this one; machines also take the later ones of its minor version
 CADDY_REPOSITORY=https://dl.cloudsmith.io/public/caddy/stable
 CADDY_KEY=/etc/apt/keyrings/litefs-caddy.asc
+CADDY_PINS=/etc/apt/preferences.d/litefs-caddy
 UNITS=/etc/systemd/system
 ZONES=/usr/share/zoneinfo
 SOCKET=/run/litefs-site.socket
@@ -326,10 +328,27 @@ write_secrets() { write "$CONFIG/secrets" -m 640 -g litefs-site; }
 write_next_secret() { write "$CONFIG/next_secret" -m 600; }
 remove_next_secret() { rm -f "$CONFIG/next_secret"; sync --data "$CONFIG"; }
 
+seconds_since_boot() { cut -d . -f 1 /proc/uptime; }
+
+# On a new machine, cloud-init may still change apt's sources. Its last step runs the owner's script, which may not end.
+await_cloud_init() {
+    while [[ $(systemctl list-jobs --no-legend 2> /dev/null) = *cloud-final.service* ]] && (($(seconds_since_boot) < 600)); do
+        sleep 1
+    done
+}
+
+# Waits for the lock of the lists, which the first updates of a new machine hold. DPkg::Lock::Timeout does not cover it.
 update_package_lists() {
+    local output deadline
+    await_cloud_init
+    deadline=$((SECONDS + 600))
+    until output=$(apt-get update 2>&1 < /dev/null) || [[ $output != *lists/lock* ]]; do
+        ((SECONDS < deadline)) || fail "$output"$'\n'"Another program has held apt's lock for 10 minutes. Run this again once it has ended."
+        sleep 1
+    done
+    # One failing source is no error: the others may have all packages. If not, the next error comes with its cause.
+    grep '^[EW]:' <<< "$output" >&2 || true
     dpkg --configure --pending &> /dev/null < /dev/null || true
-    # On a new machine, automatic updates hold the lock of the package lists.
-    for _ in {1..20}; do apt-get update 2>&1 < /dev/null | grep 'Could not get lock' > /dev/null || break; sleep 5; done
 }
 
 # A renamed package provides its old name, as Debian 13's libmagic1t64 provides libmagic1.
@@ -354,33 +373,49 @@ install_site_packages() {
 # Prints nothing unless the package is completely installed.
 installed_caddy() { dpkg-query --show --showformat='${db:Status-Status} ${Version}' caddy 2> /dev/null | sed -n 's/^installed //p' || true; }
 offered_caddy() { apt-cache policy caddy | sed -n 's/^  Candidate: \([0-9]\)/\1/p'; }
-is_good_caddy() { dpkg --compare-versions "$1" ge 2.11; }
+is_good_caddy() { dpkg --compare-versions "$1" ge "$CADDY_VERSION"; }
 has_good_caddy() { is_good_caddy "$(installed_caddy)"; }
 
-# Installs Caddy 2.11 or later. If that replaces an older one, it restarts.
+# Lets apt take Caddy only in the tested minor version, and nothing else from Caddy's repository. The first matching entry
+# counts. Ubuntu Pro gives its own packages the priority 510.
+pin_caddy() {
+    update - "$CADDY_PINS" <<< "Package: caddy
+Pin: version ${CADDY_VERSION%.*}.*
+Pin-Priority: 600
+
+Package: caddy
+Pin: version *
+Pin-Priority: -1
+
+Package: *
+Pin: release o=cloudsmith/caddy/stable
+Pin-Priority: -1"
+}
+
+# Installs CADDY_VERSION or a later one. If that replaces an older one, it restarts.
 install_caddy() {
     ! has_good_caddy || return 0
+    [ -z "$(apt-mark showhold caddy)" ] ||
+        fail "The site needs Caddy $CADDY_VERSION, but apt holds an older one. Run \"apt-mark unhold caddy\", and then this again."
+    pin_caddy
     update_package_lists
     is_good_caddy "$(offered_caddy)" || add_caddy_repository
-    convert_caddy_storage
+    dpkg --compare-versions "$(installed_caddy)" ge 2.11 || convert_caddy_storage
     update_caddy
 }
 
 # https://caddyserver.com/docs/install#debian-ubuntu-raspbian
 add_caddy_repository() {
-    local list=/etc/apt/sources.list.d/litefs-caddy.list origin='Pin: release o=cloudsmith/caddy/stable' errors
-    local problem="This system has no Caddy 2.11 or later, and cannot get it from $CADDY_REPOSITORY."
+    local list=/etc/apt/sources.list.d/litefs-caddy.list errors is_new=yes
+    local problem="This system has no Caddy $CADDY_VERSION or a later ${CADDY_VERSION%.*}, and cannot get it from $CADDY_REPOSITORY."
     local fix='Let the machine reach that address, or install such a package "caddy" yourself. Then run this again.'
     errors=$(fetch_caddy_key 2>&1) || fail "$errors"$'\n'"$problem $fix"
-    # The repository may provide only Caddy. Ubuntu Pro gives its own packages the priority 510.
-    printf '%s\n' 'Package: caddy' "$origin" 'Pin-Priority: 600' '' 'Package: *' "$origin" 'Pin-Priority: -1' |
-        write /etc/apt/preferences.d/litefs-caddy
+    [ ! -e "$list" ] || is_new=''
     write "$list" <<< "deb [signed-by=$CADDY_KEY] $CADDY_REPOSITORY/deb/debian any-version main"
     update_package_lists
     ! is_good_caddy "$(offered_caddy 2> /dev/null)" || return 0
-    errors=$(apt-get update 2>&1 | grep '^[EW]:') || true
-    rm "$list" # a source that fails would stop each update
-    fail "$errors"$'\n'"$problem $fix"
+    [ -z "$is_new" ] || rm "$list" # a source that fails would stop each update
+    fail "$problem $fix"
 }
 
 fetch_caddy_key() {
@@ -404,7 +439,7 @@ update_caddy() {
     local version was_active=''
     version=$(offered_caddy)
     dpkg --compare-versions "$version" gt "$(installed_caddy)" || return 0
-    [[ -z $(apt-mark showhold caddy) ]] || ! has_good_caddy || return 0
+    [ -z "$(apt-mark showhold caddy)" ] || return 0
     [ ! -e "$UNITS/litefs-site.socket" ] || try_caddy "$version"
     ! systemctl --quiet is-active caddy || was_active=yes
     quietly apt-get install --yes --no-install-recommends --option DPkg::Lock::Timeout=600 \
@@ -571,6 +606,7 @@ configure() {
     if [ -e "$files/Caddyfile" ]; then
         update <(printf '[Service]\nRestart=always\nRestartSec=1\n') "$UNITS/caddy.service.d/litefs-site.conf" units_changed
         install_connection_limit
+        pin_caddy
         [ -e /etc/caddy/Caddyfile.before-litefs ] || write /etc/caddy/Caddyfile.before-litefs < /etc/caddy/Caddyfile
         update "$files/Caddyfile" /etc/caddy/Caddyfile caddy_changed
     fi
@@ -963,8 +999,8 @@ install_update_timer() {
     update <(
         echo 'set -euo pipefail'
         declare -p PATH LC_ALL DEBIAN_FRONTEND NEEDRESTART_SUSPEND CADDY_KEY CADDY_REPOSITORY CONFIG DEPLOY SITE STATE UNITS
-        declare -f as_caddy fail fetch_caddy_key has_good_caddy install_packages installed_caddy is_good_caddy \
-            note_needed_reboot offered_caddy quietly sync_disks try_caddy update_automatically update_caddy \
+        declare -f as_caddy await_cloud_init fail fetch_caddy_key install_packages installed_caddy note_needed_reboot \
+            offered_caddy quietly seconds_since_boot sync_disks try_caddy update_automatically update_caddy \
             update_package_lists write
         echo update_automatically
     ) "$CONFIG/install-updates"
@@ -1012,6 +1048,7 @@ note_needed_reboot() {
 needs_update() {
     local changed
     [ ! -e "$CADDY_KEY" ] || fetch_caddy_key 2> /dev/null || true
+    [ ! -e "$UNITS/litefs-site.socket" ] || pin_caddy
     update_package_lists
     quietly apt-get update --error-on=any
     # Not /var/lib/dpkg/status, which each run of dpkg rewrites.

@@ -1,6 +1,6 @@
 """A signed repository that stands in for Caddy's own. The machines' /etc/hosts leads the real name to it.
 
-Its package has the real program, from conda-forge. The units and the maintainer scripts are those of Debian's package.
+Its package has the real program, as the tests build it. The units and maintainer scripts are those of Debian's package.
 Like those in github.com/caddyserver/dist, they start Caddy, and restart it after an update.
 """
 
@@ -13,10 +13,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from tests.support.machine import ROOT, built_once, conda_package, wait_until
-from tests.support.requirements import require_program
+from tests.support.caddy import CADDY_VERSION, MACHINE_SCRIPT, caddy_program
+from tests.support.machine import built_once, wait_until
 
-MACHINE_SCRIPT = ROOT / "litefs_django/deploy/as_root/machine.sh"
 _URL = urlsplit(re.findall(r"^CADDY_REPOSITORY=(.*)", MACHINE_SCRIPT.read_text(), re.MULTILINE)[0])
 HOST = _URL.netloc
 
@@ -62,12 +61,6 @@ _CADDYFILE = """{{
 """
 
 
-def caddy_program() -> Path:
-    """Return the oldest Caddy that a deploy accepts."""
-    require_program("micromamba")
-    return conda_package("caddy=2.11") / "caddy"
-
-
 def _shell(script: str, directory: Path, *arguments: str | Path) -> None:
     ended = subprocess.run(["sh", "-ec", script, *arguments], cwd=directory, capture_output=True, check=False)
     assert ended.returncode == 0, ended.stderr
@@ -88,20 +81,20 @@ def _keys() -> Path:
     return built_once("caddy-keys", build)
 
 
-def package(version: str = "2.11.0", program: Path | None = None) -> Path:
+def package(version: str = CADDY_VERSION, program: Path | None = None) -> Path:
     """Return a package that claims this version. Each version always has the same program."""
 
     def build(target: Path) -> None:
         _shell(_PACKAGE, target.parent, program or caddy_program(), version)
         target.with_name("caddy.deb").rename(target)
 
-    return built_once(f"caddy_{version}.deb", build)
+    return built_once(f"caddy-v{CADDY_VERSION}_{version}.deb", build)
 
 
 def publish(repository: Path, file: Path) -> None:
     """Add a package, and sign the repository."""
     (repository / "deb/debian").mkdir(parents=True, exist_ok=True)
-    _shell(_INDEX, repository / "deb/debian", file, file.stem.removeprefix("caddy_"))
+    _shell(_INDEX, repository / "deb/debian", file, file.stem.partition("_")[2])
     suite = repository / "deb/debian/dists/any-version"
     write_release(suite, Origin="cloudsmith/caddy/stable", Codename="any-version", Components="main")
     _shell(_SIGN, repository, _keys() / "gpg")
@@ -109,7 +102,7 @@ def publish(repository: Path, file: Path) -> None:
 
 def built() -> Path:
     """Return a repository with `package()`. Do not change it."""
-    return built_once("caddy-repository", lambda directory: publish(directory, package()))
+    return built_once(f"caddy-repository-{CADDY_VERSION}", lambda directory: publish(directory, package()))
 
 
 def trust(root: Path) -> None:

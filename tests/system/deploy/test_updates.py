@@ -6,16 +6,21 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.caddy import CADDY_VERSION
 from tests.system.deploy import caddy_repository
 from tests.system.deploy.machines import Machines
 from tests.system.deploy.project import DOMAIN, Project, count_certificates, request
-from tests.system.deploy.saved_site import BROKEN_EXPORT, URLS
+from tests.system.deploy.saved_site import BROKEN_EXPORT, URLS, page
 
 pytestmark = pytest.mark.exhaustive
 
 FIRST = (DOMAIN, "root@10.0.0.1", "--no-copy-data")
 UPDATE = "systemctl start litefs-updates || { journalctl -u litefs-updates -n 50; false; }"
-CADDY_VERSION = "dpkg-query --show --showformat='${Version}' caddy"
+MAJOR, MINOR, PATCH = map(int, CADDY_VERSION.split("."))
+EARLIER = f"{MAJOR}.{MINOR}.0"
+LATER, UNFIT, LAST = (f"{MAJOR}.{MINOR}.{PATCH + step}" for step in (1, 2, 3))
+NEXT_MINOR = f"{MAJOR}.{MINOR + 1}.0"
+INSTALLED_CADDY = "dpkg-query --show --showformat='${Version}' caddy"
 NODE = "systemctl show --property=MainPID litefs-site"
 # Publishes version $1 of a package with the program $2, as Debian's security team would.
 SECURITY_UPDATE = """
@@ -47,6 +52,7 @@ def test_updates(project: Project, machines: Machines) -> None:
     refuse_a_repository_without_signature(project, machines)
     assert project.deploy(*FIRST).endswith("Healthy.\n")
     assert "IncompleteRead" in request(machines, 1, "/export/")[1]
+    replace_an_earlier_caddy(project, machines)
     machines.run(1, "touch /run/allow-updates; systemctl start litefs-updates.timer")
     assert "02:30:00 UTC" in machines.run(1, "systemctl list-timers litefs-updates.timer")
 
@@ -58,10 +64,10 @@ def test_updates(project: Project, machines: Machines) -> None:
 
     assert "upgrade-os" in project.deploy("status")
     assert "does not load" in project.deploy("upgrade-os", answers="y\n", code=1)
-    caddy_repository.publish(machines.caddy_repository, caddy_repository.package("2.11.3"))
+    caddy_repository.publish(machines.caddy_repository, caddy_repository.package(LAST))
     output = project.deploy("upgrade-os", answers="y\n")
     assert "Updated and rebooted: web1." in output
-    assert machines.run(1, CADDY_VERSION) == "2.11.3"
+    assert machines.run(1, INSTALLED_CADDY) == LAST
     assert "upgrade-os" not in project.deploy("status")
 
 
@@ -69,7 +75,7 @@ def refuse_a_repository_without_signature(project: Project, machines: Machines) 
     signed = machines.caddy_repository / "deb/debian/dists/any-version/InRelease"
     text = signed.read_text()
     signed.write_text(text.replace("Components", "Label: changed\nComponents"))
-    assert "This system has no Caddy 2.11 or later" in project.deploy(*FIRST, code=1)
+    assert f"This system has no Caddy {CADDY_VERSION} or a later" in project.deploy(*FIRST, code=1)
     machines.run(1, "! command -v caddy && apt-get update --error-on=any")
     signed.write_text(text)
 
@@ -89,16 +95,29 @@ def update_the_system(machines: Machines) -> None:
     assert needs_reboot(machines)
 
 
+def replace_an_earlier_caddy(project: Project, machines: Machines) -> None:
+    """The package has only the number of an earlier version. The repository also offers an untested one."""
+    caddy_repository.publish(machines.caddy_repository, caddy_repository.package(NEXT_MINOR))
+    caddy_repository.publish(machines.caddy_repository, caddy_repository.package(EARLIER))
+    options = "--yes --allow-downgrades --option Dpkg::Options::=--force-confold"
+    machines.run(1, f"apt-get update && apt-get install {options} caddy={EARLIER}")
+    project.next_release()
+    assert "Updating Caddy on web1" in project.deploy()
+    assert machines.run(1, INSTALLED_CADDY) == CADDY_VERSION
+    assert "Caddy" not in project.deploy("rollback")
+    assert page(machines, 1)["release"] == 1
+
+
 def update_caddy(machines: Machines) -> None:
-    caddy_repository.publish(machines.caddy_repository, caddy_repository.package("2.11.1"))
+    caddy_repository.publish(machines.caddy_repository, caddy_repository.package(LATER))
     machines.run(1, UPDATE)
-    assert machines.run(1, CADDY_VERSION) == "2.11.1"
+    assert machines.run(1, INSTALLED_CADDY) == LATER
     assert request(machines, 1)[0] == 200
 
     # Debian's Caddy 2.6 stands in for a version that no longer knows a directive.
-    unfit = caddy_repository.package("2.11.2", Path("/usr/bin/caddy"))
+    unfit = caddy_repository.package(UNFIT, Path("/usr/bin/caddy"))
     caddy_repository.publish(machines.caddy_repository, unfit)
-    assert "Caddy 2.11.2 does not load /etc/caddy/Caddyfile" in machines.ssh(1, UPDATE).stdout
-    assert machines.run(1, CADDY_VERSION) == "2.11.1"
+    assert f"Caddy {UNFIT} does not load /etc/caddy/Caddyfile" in machines.ssh(1, UPDATE).stdout
+    assert machines.run(1, INSTALLED_CADDY) == LATER
     assert request(machines, 1)[0] == 200
     machines.run(1, "test -e /etc/litefs-site/update_failed")

@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from tests.support.caddy import caddy_program
 from tests.support.endpoint import Endpoint, Headers, Reply
 from tests.support.machine import ROOT, CleanedUp, free_ports, wait_until
 from tests.support.node import Node
@@ -38,7 +39,8 @@ class Proxy(CleanedUp, Endpoint):
     """
 
     def __init__(self, program: str, nodes: list[Node], directory: Path) -> None:
-        require_program(program)
+        if program != "caddy":
+            require_program(program)
         directory.mkdir(exist_ok=True)
         self.name = program
         self.port, http_port, admin_port = free_ports(3)
@@ -81,7 +83,7 @@ class Proxy(CleanedUp, Endpoint):
             )
             return ["nginx", "-e", "stderr", "-c", str(around), "-g", "error_log stderr;"]
         around.write_text(f"{{\n\tadmin {self.admin}\n\tauto_https disable_redirects\n}}\n{text}")
-        return ["caddy", "run", "--adapter", "caddyfile", "--config", str(around)]
+        return [str(caddy_program()), "run", "--adapter", "caddyfile", "--config", str(around)]
 
     def start(self) -> None:
         with self.log.open("wb") as log:

@@ -19,9 +19,9 @@ from litefs_django.cluster.peers.certificates import issue_for_https
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.visit import PROXY_FIX
 from litefs_django.deploy.packing.rendering import render
+from tests.support.caddy import caddy_program
 from tests.support.local_server import LocalServer
 from tests.support.machine import free_ports, wait_until
-from tests.system.deploy.caddy_repository import caddy_program
 
 Get = Callable[..., tuple[int, str, str]]
 

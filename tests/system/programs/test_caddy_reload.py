@@ -12,9 +12,9 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from tests.support.caddy import MACHINE_SCRIPT, caddy_program
 from tests.support.machine import ROOT, wait_until
 from tests.support.requirements import require, require_program
-from tests.system.deploy.caddy_repository import MACHINE_SCRIPT, caddy_program
 
 DOMAINS = [f"{number}.site.test" for number in range(3)]
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import io
+import json
 import os
 import queue
 import re
@@ -31,6 +32,7 @@ from litefs_django.forwarding.wire import file_responses, http_client
 from litefs_django.forwarding.wire.body import Body
 from litefs_django.forwarding.wire.signing import HOP
 from litefs_django.forwarding.wire.transport import NotSent, OutgoingRequest
+from litefs_django.server import guard
 from tests.support.local_server import LocalServer
 from tests.support.machine import free_ports, wait_until
 from tests.system.programs.test_caddy import grant_lease, program, running, write_files
@@ -288,10 +290,34 @@ def test_a_retried_post_keeps_its_body(machine: Machine) -> None:
             assert (response.status, response.read()) == (200, b"form")
 
 
+def test_each_server_states_limits_that_fit_the_workers(machine: Machine) -> None:
+    adapted = subprocess.run([machine.program, "adapt"], cwd=machine.directory, capture_output=True, check=True)
+    servers = json.loads(adapted.stdout)["apps"]["http"]["servers"].values()
+    own = [server for server in servers if server["listen"] != [f"127.0.0.1:{machine.other}"]]
+    assert len(own) == 3
+    for server in own:
+        assert server["read_idle_timeout"] > guard.UPLOAD_TIMEOUT * 1e9
+        assert server["write_idle_timeout"] == guard.DOWNLOAD_TIMEOUT * 1e9
+        assert server.keys() >= {"read_header_timeout", "idle_timeout", "max_header_bytes"}
+
+
+@pytest.mark.parametrize("way", ["short", "long"])
+def test_large_headers(machine: Machine, way: str) -> None:
+    grant_lease(machine.directory)
+    if way == "long":
+        machine.be_own_peer()
+    machine.start()
+    with closing(HTTPConnection("site.test")) as connection:
+        connection.sock = machine.connect()
+        connection.request("GET", "/", headers={f"Token-{number}": "x" * 8000 for number in range(50)})
+        assert connection.getresponse().read() == b"own"
+
+
 @pytest.mark.exhaustive
-def test_only_heads_and_idle_connections_have_a_time_limit(machine: Machine) -> None:
+def test_transfers_outlast_the_limits_for_heads_and_idle_connections(machine: Machine) -> None:
     machine.replace("read_header 1m", "read_header 1s")
-    machine.replace("idle 5m", "idle 1s")
+    machine.replace("\tidle 5m", "\tidle 1s")
+    machine.replace("write_idle 10m", "write_idle 500ms")  # a pause of the server does not count
     grant_lease(machine.directory)
     machine.start()
     (upload := machine.connect()).sendall(b"POST / HTTP/1.0\r\nHost: site.test\r\nContent-Length: 4\r\n\r\nsl")
@@ -315,7 +341,10 @@ def test_only_heads_and_idle_connections_have_a_time_limit(machine: Machine) -> 
 
 @pytest.mark.exhaustive
 def test_quick_responses_to_posts_are_whole(machine: Machine) -> None:
-    """Without body.Caddyfile, a busy Caddy cuts off about one in 400."""
+    """Go closes a request's body when the response begins. A proxy that then reads its end again cuts the response off.
+
+    Without `read_body_idle`, whose reader remembers the end, a busy Caddy does that to about one in 400.
+    """
 
     def post(is_forwarded: bool) -> set[bytes]:
         with closing(HTTPConnection("site.test")) as connection:

@@ -24,9 +24,9 @@ from litefs_django.deploy.machines import machine as machine_module
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.packing.rendering import render
+from tests.support.caddy import caddy_program
 from tests.support.machine import wait_until
 from tests.support.requirements import require, require_program
-from tests.system.deploy.caddy_repository import caddy_program
 from tests.system.deploy.machines import COMPUTER, Machines, address, run
 from tests.system.deploy.project import DOMAIN, count_certificates, request, start_pebble
 from tests.unit.deploy.disk import write
