@@ -740,6 +740,17 @@ without_certificate() {
     done
 }
 
+# certificate_facts DOMAIN...: prints "missing DOMAIN" for each one without a certificate, and "account DIGEST DIRECTORY"
+# for each ACME account, with the digest of its key.
+certificate_facts() {
+    local domain digest key
+    for domain in $(without_certificate "$@"); do echo "missing $domain"; done
+    while read -r digest key; do
+        key=${key#"$CADDY"/acme/}
+        echo "account $digest ${key%/*}"
+    done < <(as_caddy find "$CADDY/acme" -path '*/users/*/*.key' -size +0 -exec sha256sum {} + 2> /dev/null)
+}
+
 # certificate_errors DOMAIN. A reload cancels the order that is running.
 certificate_errors() {
     journalctl --quiet --output=cat --unit=caddy --since=-1day | grep -iF "\"identifier\":\"$1\"" |
@@ -771,9 +782,10 @@ install_order_timer() {
     local unit=$UNITS/litefs-certificates
     update <(
         echo 'set -euo pipefail'
-        declare -p PATH CONFIG DEPLOY
-        declare -f content delaying_visitors note_order order_again orders_within without_certificate
-        echo order_again
+        declare -p PATH CADDY CONFIG DEPLOY
+        declare -f as_caddy content delaying_visitors forget_foreign_orders note_order order_again orders_within \
+            without_certificate
+        printf '%s\n' 'forget_foreign_orders || true' order_again
     ) "$CONFIG/order-certificates"
     update <(printf '%s\n' '[Unit]' 'Description=Order missing certificates' '[Service]' Type=oneshot TimeoutStartSec=5min \
         "ExecStart=/bin/bash $CONFIG/order-certificates") "$unit.service" timer_changed
@@ -793,15 +805,42 @@ send_certificate() {
     ((${#paths[@]} == 0)) || as_caddy tar --create --directory "$CADDY/certificates" -- "${paths[@]}"
 }
 
-# receive_certificate < TAR. Caddy does not start with half a file, so each directory appears in one step.
+# receive_certificate < TAR
 receive_certificate() {
     touch "$CONFIG/caddy_changed"
+    receive_directories certificates
+}
+
+# send_account DIRECTORY: prints a tar.
+send_account() { as_caddy tar --create --directory "$CADDY/acme" -- "$1"; }
+
+# receive_account < TAR. Caddy reads its account for each order, so it needs no reload.
+receive_account() { receive_directories acme; }
+
+# receive_directories PART OF THE STORAGE < TAR. Caddy does not start with half a file, so each directory with a key
+# appears in one step.
+receive_directories() {
     # shellcheck disable=SC2016 # the inner shell expands the variables
-    as_caddy sh -ec 'umask 077; rm -rf "$0"; mkdir -p "$0"; cd "$0"; tar --extract; sync ./*/*/*
-        for path in ./*/*; do
-            mkdir -p "../certificates/${path%/*}"; rm -rf "../certificates/$path"; mv -T "$path" "../certificates/$path"
+    as_caddy sh -ec 'umask 077; rm -rf "$0"; mkdir -p "$0"; cd "$0"; tar --extract; find . -exec sync --data {} +
+        find . -name "*.key" -printf "%h\n" | sort -u | while read -r path; do
+            mkdir -p "../$1/${path%/*}"; rm -rf "../$1/$path"; mv -T "$path" "../$1/$path"
         done
-        rm -r "$0"' "$CADDY/received"
+        rm -r "$0"' "$CADDY/received" "$1"
+    forget_foreign_orders
+}
+
+# A renewal may name the certificate that it replaces, and the authority then refuses it unless the same account has
+# ordered both. Caddy names none whose metadata lack the authority. So remove that where this machine lacks the account.
+forget_foreign_orders() {
+    # shellcheck disable=SC2016 # the inner shell expands the variables
+    as_caddy sh -ec 'for file in "$0"/certificates/*/*/*.json; do
+        grep -qsE "\"ca\": ?\"[^\"]" "$file" || continue
+        account=$(sed -nE "s/.*\"account\": ?(\"[^\"]+\").*/\1/p" "$file")
+        if [ -z "$account" ] || ! grep -qsF -- "$account" "$0"/acme/*/users/*/*.json; then
+            sed -Ei "s/\"ca\": ?\"[^\"]*\"/\"ca\": \"\"/" "$file"
+            sync --data "$file"
+        fi
+    done' "$CADDY"
 }
 
 # The DNS service (records/DESIGN.md)

@@ -1,8 +1,12 @@
-"""Gives each machine the certificates that it shows to visitors (DESIGN.md, "Certificates")."""
+"""Gives each machine the certificates that it shows to visitors, and the cluster's ACME account.
+
+See DESIGN.md, "Certificates".
+"""
 
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Sequence
 
 from litefs_django.deploy.errors import DeployError, Unreachable
@@ -26,7 +30,7 @@ def order_error(machine: Machine, domain: str) -> str:
     for line in machine.ask("certificate_errors", domain).splitlines():
         try:
             entry = json.loads(line)
-            # The Caddy of Debian 12 has only "error".
+            # Only the authority's own errors have "problem".
             problem = entry.get("problem")
             text = f"{problem['type']} - {problem['detail']}" if problem else entry["error"]
             ends_order = entry["logger"] in ("tls.obtain", "tls.renew")
@@ -41,6 +45,18 @@ def order_error(machine: Machine, domain: str) -> str:
     return " ".join(last.split())
 
 
+def _first_answer(machines: Sequence[Machine], function: str, argument: str) -> bytes:
+    """Return the output of the first machine that is reachable and prints something, or nothing."""
+    for machine in machines:
+        try:
+            output = machine.call(function, argument)
+        except Unreachable:
+            continue
+        if output:
+            return output
+    return b""
+
+
 class _Opening:
     """Configures each machine's Caddy, and prefers a copy of another machine's certificate to a new order.
 
@@ -53,6 +69,7 @@ class _Opening:
         self._release = release
         self._domains = domains
         self._missing: dict[Machine, list[str]] = {}  # the domains without a certificate, by the last `_read_missing`
+        self._accounts: dict[Machine, dict[str, str]] = {}  # the digest of each account's key, by its directory
         self._copied: set[tuple[Machine, str]] = set()  # each machine and domain that has received a copy
         self._postponed: set[Machine] = set()  # those that may not order again yet
 
@@ -79,9 +96,18 @@ class _Opening:
         return [machine for machine in self._cluster.data_nodes if self._missing[machine]]
 
     def _read_missing(self, machine: Machine) -> list[str]:
-        """Ask the machine for the domains without a certificate. Remember and return them."""
-        self._missing[machine] = machine.ask("without_certificate", *self._domains).split()
-        return self._missing[machine]
+        """Ask the machine for its accounts, and for the domains without a certificate. Return those domains."""
+        missing = []
+        accounts = {}
+        for line in machine.ask("certificate_facts", *self._domains).splitlines():
+            match line.split(maxsplit=2):
+                case ["missing", domain]:
+                    missing.append(domain)
+                case ["account", digest, directory]:
+                    accounts[directory] = digest
+        self._missing[machine] = missing
+        self._accounts[machine] = accounts
+        return missing
 
     def _configure(self, machine: Machine) -> None:
         self._copy_to(machine)
@@ -107,7 +133,8 @@ class _Opening:
         return not self._lacking()
 
     def _copy_to(self, machine: Machine) -> bool:
-        """Copy the missing certificates that another machine has, each only once. Return True if there was one."""
+        """Copy the accounts, and each missing certificate that another machine has. Return True if there was one."""
+        self._share_accounts(machine)
         has_copied = False
         for domain in self._missing[machine]:
             if (machine, domain) in self._copied:
@@ -118,18 +145,29 @@ class _Opening:
                 has_copied = True
         return has_copied
 
+    def _share_accounts(self, machine: Machine) -> None:
+        """Give the machine each account of the cluster, in place of its own at the same authority."""
+        for directory, digest in self._shared_accounts().items():
+            if self._accounts[machine].get(directory) == digest:
+                continue
+            sources = [other for other in self._cluster.data_nodes if self._accounts[other].get(directory) == digest]
+            if files := _first_answer(sources, "send_account", directory):
+                machine.change("receive_account", data=files)
+                self._accounts[machine] = self._accounts[machine] | {directory: digest}
+
+    def _shared_accounts(self) -> dict[str, str]:
+        """Return the digest that most machines have for each directory. In a tie, more certificates win."""
+        machines = sorted(self._cluster.data_nodes, key=lambda machine: len(self._missing[machine]))
+        counts = Counter(account for machine in machines for account in self._accounts[machine].items())
+        shared: dict[str, str] = {}
+        for (directory, digest), _ in counts.most_common():
+            shared.setdefault(directory, digest)
+        return shared
+
     def _fetch(self, domain: str) -> bytes:
         """Return the files of this domain's certificate from any machine, or nothing."""
-        for source in self._cluster.data_nodes:
-            if domain in self._missing[source]:
-                continue
-            try:
-                files = source.call("send_certificate", domain)
-            except Unreachable:
-                continue
-            if files:
-                return files
-        return b""
+        sources = [machine for machine in self._cluster.data_nodes if domain not in self._missing[machine]]
+        return _first_answer(sources, "send_certificate", domain)
 
     def _explain(self, machine: Machine) -> str:
         unknown = 'No order has failed yet. See "journalctl -u caddy" there.'

@@ -13,10 +13,9 @@ from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.rollout.installing import CADDY_REPAIR
 from tests.support.machine import wait_until
 from tests.system.deploy.project import DOMAIN, count_certificates
-from tests.system.programs.test_certificates import NEW_KEY, Network
+from tests.system.programs.test_certificates import NEW_KEY, STORAGE, Network
 from tests.system.programs.test_certificates import network as network
 
-STORAGE = "/var/lib/caddy/.local/share/caddy"
 UNIT = "/etc/systemd/system/caddy.service.d/litefs-repair.conf"
 CERTIFICATE = f"certificates/*/{DOMAIN}/*"
 AUTHORITY = "pki/authorities/local"

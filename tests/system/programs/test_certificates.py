@@ -6,6 +6,7 @@ tests/system/deploy/test_three_machines.py uses.
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 from collections.abc import Iterator
@@ -52,6 +53,7 @@ CLOSE = "nft 'add table ip t; add chain ip t c { type filter hook input priority
 NO_AUTHORITY = CLOSE.replace("input", "output").replace("80", "14000")
 OPEN = "nft delete table ip t"
 NEW_KEY = "openssl ecparam -name prime256v1 -genkey -noout -out"
+STORAGE = "/var/lib/caddy/.local/share/caddy"
 TIMER = "bash /srv/config/order-certificates"
 
 
@@ -122,6 +124,14 @@ class Network(Machines):
             for machine in cluster.machines:
                 machine.lock("token", "someone", stack)
             certificates.open_to_visitors(cluster, "id", [DOMAIN])
+
+    def account_key(self, number: int) -> str:
+        return self.shell(number, f"cat {STORAGE}/acme/*-14000-*/users/*/*.key")
+
+    def names_its_certificate(self, number: int) -> bool:
+        """True if a renewal may name the certificate that it replaces. This Pebble cannot show that itself."""
+        metadata = json.loads(self.shell(number, f"cat {STORAGE}/certificates/*/{DOMAIN}/*.json"))
+        return bool(metadata["issuer_data"]["ca"])
 
     def is_trusted(self, number: int) -> bool:
         """True if the machine shows a certificate of production."""
@@ -232,7 +242,37 @@ def test_three_machines_and_their_replacements_need_one_certificate(
         network.deploy()
     assert all(map(network.is_trusted, (1, 2, 3)))
     assert count_certificates(network) == 1
-    assert network.shell(1, "find /var/lib/caddy -name '*.key' -printf '%u %m'") == "caddy 600"
+    assert network.shell(1, "find /var/lib/caddy -name '*.key' -printf '%u %m,'") == "caddy 600," * 2
+    assert len({network.account_key(number) for number in (1, 2, 3)}) == 1
+    assert all(map(network.names_its_certificate, (1, 2, 3)))
+
+
+def test_machines_with_accounts_of_their_own(network: Network, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An earlier release has copied no accounts, so each machine has created one for its first renewal."""
+    monkeypatch.setattr(certificates, "_CHALLENGE_TIME", 100)
+    for number in (1, 2):
+        network.add(number, 2)
+    with monkeypatch.context() as patch:
+        patch.setattr(certificates._Opening, "_copy_to", lambda self, machine: False)
+        network.deploy()
+    first = network.account_key(1)
+    assert network.account_key(2) != first
+    reloads = network.log(2).count('"uri":"/load"')
+    network.deploy()
+    assert [network.account_key(number) for number in (1, 2)] == [first, first]
+    assert [network.names_its_certificate(number) for number in (1, 2)] == [True, False]
+    assert network.log(2).count('"uri":"/load"') == reloads
+
+    # The second machine can order with that account.
+    network.kill_caddy(2)
+    network.shell(2, f"rm -r {STORAGE}/certificates")
+    network.start_caddy(2)
+    network.wait_for_log(2, "certificate obtained successfully")
+    assert (network.account_key(2), network.names_its_certificate(2)) == (first, True)
+
+    # The account of a certificate may be lost with a replaced machine.
+    network.shell(1, f"rm -r {STORAGE}/acme; {TIMER}")
+    assert not network.names_its_certificate(1)
 
 
 @pytest.mark.exhaustive
@@ -251,7 +291,7 @@ def test_the_accounts_of_an_old_caddy_are_usable(network: Network, damage: str) 
     network.add(1, 1)
     network.deploy()
     network.kill_caddy(1)
-    network.shell(1, f"cd /var/lib/caddy/.local/share/caddy; {damage}; rm -r certificates")
+    network.shell(1, f"cd {STORAGE}; {damage}; rm -r certificates")
     Machine("web1", "1", is_witness=False).call("convert_caddy_storage")
     network.start_caddy(1)
     wait_until(lambda: count_certificates(network) == 2, "it has a new certificate", context=lambda: network.log(1))

@@ -183,7 +183,7 @@ def test_an_unchanged_caddy_needs_two_calls() -> None:
     machine.change.return_value = "unchanged"
     cluster.machines = [machine]
     certificates.open_to_visitors(cluster, "id", ["site.test"])
-    assert [call.args[0] for call in machine.mock_calls] == ["without_certificate", "configure_public"]
+    assert [call.args[0] for call in machine.mock_calls] == ["certificate_facts", "configure_public"]
 
 
 @pytest.mark.slow
