@@ -528,7 +528,7 @@ install_release() {
     sync --file-system "$release"
     rm -f "$release/unused"
     touch "$release/installed"
-    sync "$release"
+    sync --data "$release"
 }
 
 # make_read_only RELEASE. The files keep their owner's right to write, because Python's copies of them inherit that.

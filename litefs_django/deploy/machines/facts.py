@@ -55,7 +55,7 @@ class Facts:
     has_fuse: bool = False
     needs_reboot: bool = False  # an updated kernel or library is not in use yet
     has_failed_update: bool = False  # the last automatic update has failed
-    has_old_caddy: bool = False  # it has served a site, and its Caddy is older than 2.11
+    has_old_caddy: bool = False  # it has served a site, and its Caddy is older than the templates need
 
     node: str = ""  # its name, once a deploy has enrolled it
     secret_key: str = field(default="", repr=False)

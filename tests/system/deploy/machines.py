@@ -22,6 +22,7 @@ from typing import Any
 
 import psutil
 
+from tests.support.caddy import CADDY_VERSION
 from tests.support.machine import ROOT, CleanedUp, built_once, wait_until
 from tests.system.deploy import caddy_repository
 from tests.system.deploy.cache import built_today
@@ -106,7 +107,7 @@ def image_with_packages(debian: int, *, has_old_caddy: bool = False) -> Path:
         variables = {"PATH": "/usr/sbin:/usr/bin", "DEBIAN_FRONTEND": "noninteractive"}
         run("unshare", "--net", "chroot", root, "sh", "-ec", script, env=variables)
 
-    return built_once(f"debian-{debian}-with-{'old' if has_old_caddy else 'new'}-caddy", build)
+    return built_once(f"debian-{debian}-with-{'old' if has_old_caddy else CADDY_VERSION}-caddy", build)
 
 
 def debian_mirror(name: str, *packages: str, debian: int = 12) -> Path:
