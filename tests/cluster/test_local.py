@@ -1,7 +1,5 @@
 """litefs_local, with a project from startproject that has only added the app."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

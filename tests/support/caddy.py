@@ -4,8 +4,6 @@ Neither Debian nor conda-forge has it. The first build takes minutes, so `python
 before the tests, whose time is limited.
 """
 
-from __future__ import annotations
-
 import platform
 import re
 import subprocess

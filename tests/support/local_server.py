@@ -1,7 +1,5 @@
 """An HTTP server in place of LiteFS, an application or a proxy."""
 
-from __future__ import annotations
-
 import socket
 import sys
 import threading

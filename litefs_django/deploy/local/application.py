@@ -1,7 +1,5 @@
 """Loads the site on this computer, and serves its static files."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The command lines and the environment of the local nodes."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

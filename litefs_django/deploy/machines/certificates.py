@@ -3,8 +3,6 @@
 See DESIGN.md, "Certificates".
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Sequence

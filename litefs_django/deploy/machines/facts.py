@@ -1,7 +1,5 @@
 """The state of one machine, as the function `facts` in machine.sh prints it."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Mapping, Sequence

@@ -5,8 +5,6 @@ X-Forwarded-For, and the wrapper gives it to the site, also as X-Real-IP. It ref
 socket for too long.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

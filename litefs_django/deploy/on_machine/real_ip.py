@@ -4,8 +4,6 @@ Sites that were written for nginx trust this header, so a visitor's own value mu
 the value that the first node has set, because a forwarded request keeps its headers.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from litefs_django.conf import site_conf

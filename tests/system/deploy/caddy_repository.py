@@ -4,8 +4,6 @@ Its package has the real program, as the tests build it. The units and maintaine
 Like those in github.com/caddyserver/dist, they start Caddy, and restart it after an update.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

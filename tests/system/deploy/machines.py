@@ -4,8 +4,6 @@ The machines are containers of systemd-nspawn. They share this machine's kernel 
 unsynced data. apt and pip on them use a mirror, which is filled once.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """Caddy from its own repository, and the updates that a machine installs by itself."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """HAProxy, nginx and Caddy with the configurations of the documentation."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import socket

@@ -1,7 +1,5 @@
 """The templates for Caddy, with the real program on this machine's loopback interface."""
 
-from __future__ import annotations
-
 import os
 import socket
 import ssl

@@ -1,7 +1,5 @@
 """Visitors connect while the real Caddy reloads. This file is also the program that runs in a network of its own."""
 
-from __future__ import annotations
-
 import os
 import socket
 import ssl

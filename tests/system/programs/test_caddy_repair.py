@@ -3,8 +3,6 @@
 The test runs the commands of the unit itself. tests/system/deploy/test_upgrade.py uses systemd.
 """
 
-from __future__ import annotations
-
 import shlex
 
 import pytest

@@ -1,7 +1,5 @@
 """Refusals, streams, slow visitors and forwarded writes, through the real Caddy with the templates of litefs_deploy."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

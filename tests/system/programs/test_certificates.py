@@ -4,8 +4,6 @@ A machine is a network and a mount namespace. Scripts stand in for systemd and i
 tests/system/deploy/test_three_machines.py uses.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The load balancer configurations of the documentation, with the real programs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import partial

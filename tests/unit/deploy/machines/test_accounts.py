@@ -1,7 +1,5 @@
 """The choice of the cluster's ACME account. tests/system/programs/test_certificates.py has the real Caddy."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

@@ -1,7 +1,5 @@
 """machine.sh with the real apt, which has its own state, and repositories in directories. Nothing is installed."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re

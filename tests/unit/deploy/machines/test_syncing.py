@@ -1,7 +1,5 @@
 """Without an option, the sync of uutils syncs all file systems, and so waits for LiteFS's mount and a backup's NFS."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

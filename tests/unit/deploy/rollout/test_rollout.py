@@ -1,7 +1,5 @@
 """Decisions of a rollout, with mocks in place of the machines. The exhaustive tests show them on real ones."""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 from unittest.mock import MagicMock, Mock
