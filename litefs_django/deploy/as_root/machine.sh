@@ -14,8 +14,10 @@ RUN=/run/litefs-site
 DEPLOY=/run/litefs-deploy
 DNS=/srv/litefs-dns
 CADDY=/var/lib/caddy/.local/share/caddy
+CADDY_VERSION=2.11.9 # the tests run this one; machines also take the later ones of its minor version
 CADDY_REPOSITORY=https://dl.cloudsmith.io/public/caddy/stable
 CADDY_KEY=/etc/apt/keyrings/litefs-caddy.asc
+CADDY_PINS=/etc/apt/preferences.d/litefs-caddy
 UNITS=/etc/systemd/system
 ZONES=/usr/share/zoneinfo
 SOCKET=/run/litefs-site.socket
@@ -36,11 +38,12 @@ link_name() {
 }
 # Prints the output only after an error. So a lost connection does not end the command.
 quietly() { local output; output=$("$@" 2>&1 < /dev/null) || fail "$(tail -n 60 <<< "$output")"; }
-# write FILE [OPTIONS OF INSTALL]: replaces the file by stdin.
+# write FILE [OPTIONS OF INSTALL]: replaces the file by stdin. Without --data, the sync of uutils ignores its arguments,
+# and syncs all file systems. The data of a directory are its entries.
 write() {
     [[ " ${*:2} " = *" -m "* ]] || set -- "$@" -m 644 # the install of uutils accepts only one mode
-    install -D "${@:2}" /dev/null "$1.new"; cat > "$1.new"; sync "$1.new"; mv -T "$1.new" "$1"
-    sync "${1%/*}"
+    install -D "${@:2}" /dev/null "$1.new"; cat > "$1.new"; sync --data "$1.new"; mv -T "$1.new" "$1"
+    sync --data "${1%/*}"
 }
 # Stores what other programs have written. A plain sync would also wait for LiteFS's mount, and for a backup's NFS.
 sync_disks() { sync --file-system /etc /usr /var/lib "$SITE" "$STATE"; }
@@ -312,12 +315,29 @@ claim() {
 
 write_secrets() { write "$CONFIG/secrets" -m 640 -g litefs-site; }
 write_next_secret() { write "$CONFIG/next_secret" -m 600; }
-remove_next_secret() { rm -f "$CONFIG/next_secret"; sync "$CONFIG"; }
+remove_next_secret() { rm -f "$CONFIG/next_secret"; sync --data "$CONFIG"; }
 
+seconds_since_boot() { cut -d . -f 1 /proc/uptime; }
+
+# On a new machine, cloud-init may still change apt's sources. Its last step runs the owner's script, which may not end.
+await_cloud_init() {
+    while [[ $(systemctl list-jobs --no-legend 2> /dev/null) = *cloud-final.service* ]] && (($(seconds_since_boot) < 600)); do
+        sleep 1
+    done
+}
+
+# Waits for the lock of the lists, which the first updates of a new machine hold. DPkg::Lock::Timeout does not cover it.
 update_package_lists() {
+    local output deadline
+    await_cloud_init
+    deadline=$((SECONDS + 600))
+    until output=$(apt-get update 2>&1 < /dev/null) || [[ $output != *lists/lock* ]]; do
+        ((SECONDS < deadline)) || fail "$output"$'\n'"Another program has held apt's lock for 10 minutes. Run this again once it has ended."
+        sleep 1
+    done
+    # One failing source is no error: the others may have all packages. If not, the next error comes with its cause.
+    grep '^[EW]:' <<< "$output" >&2 || true
     dpkg --configure --pending &> /dev/null < /dev/null || true
-    # On a new machine, automatic updates hold the lock of the package lists.
-    for _ in {1..20}; do apt-get update 2>&1 < /dev/null | grep 'Could not get lock' > /dev/null || break; sleep 5; done
 }
 
 # A renamed package provides its old name, as Debian 13's libmagic1t64 provides libmagic1.
@@ -342,33 +362,49 @@ install_site_packages() {
 # Prints nothing unless the package is completely installed.
 installed_caddy() { dpkg-query --show --showformat='${db:Status-Status} ${Version}' caddy 2> /dev/null | sed -n 's/^installed //p' || true; }
 offered_caddy() { apt-cache policy caddy | sed -n 's/^  Candidate: \([0-9]\)/\1/p'; }
-is_good_caddy() { dpkg --compare-versions "$1" ge 2.11; }
+is_good_caddy() { dpkg --compare-versions "$1" ge "$CADDY_VERSION"; }
 has_good_caddy() { is_good_caddy "$(installed_caddy)"; }
 
-# Installs Caddy 2.11 or later. If that replaces an older one, it restarts.
+# Lets apt take Caddy only in the tested minor version, and nothing else from Caddy's repository. The first matching entry
+# counts. Ubuntu Pro gives its own packages the priority 510.
+pin_caddy() {
+    update - "$CADDY_PINS" <<< "Package: caddy
+Pin: version ${CADDY_VERSION%.*}.*
+Pin-Priority: 600
+
+Package: caddy
+Pin: version *
+Pin-Priority: -1
+
+Package: *
+Pin: release o=cloudsmith/caddy/stable
+Pin-Priority: -1"
+}
+
+# Installs CADDY_VERSION or a later one. If that replaces an older one, it restarts.
 install_caddy() {
     ! has_good_caddy || return 0
+    [ -z "$(apt-mark showhold caddy)" ] ||
+        fail "The site needs Caddy $CADDY_VERSION, but apt holds an older one. Run \"apt-mark unhold caddy\", and then this again."
+    pin_caddy
     update_package_lists
     is_good_caddy "$(offered_caddy)" || add_caddy_repository
-    convert_caddy_storage
+    dpkg --compare-versions "$(installed_caddy)" ge 2.11 || convert_caddy_storage
     update_caddy
 }
 
 # https://caddyserver.com/docs/install#debian-ubuntu-raspbian
 add_caddy_repository() {
-    local list=/etc/apt/sources.list.d/litefs-caddy.list origin='Pin: release o=cloudsmith/caddy/stable' errors
-    local problem="This system has no Caddy 2.11 or later, and cannot get it from $CADDY_REPOSITORY."
+    local list=/etc/apt/sources.list.d/litefs-caddy.list errors is_new=yes
+    local problem="This system has no Caddy $CADDY_VERSION or a later ${CADDY_VERSION%.*}, and cannot get it from $CADDY_REPOSITORY."
     local fix='Let the machine reach that address, or install such a package "caddy" yourself. Then run this again.'
     errors=$(fetch_caddy_key 2>&1) || fail "$errors"$'\n'"$problem $fix"
-    # The repository may provide only Caddy. Ubuntu Pro gives its own packages the priority 510.
-    printf '%s\n' 'Package: caddy' "$origin" 'Pin-Priority: 600' '' 'Package: *' "$origin" 'Pin-Priority: -1' |
-        write /etc/apt/preferences.d/litefs-caddy
+    [ ! -e "$list" ] || is_new=''
     write "$list" <<< "deb [signed-by=$CADDY_KEY] $CADDY_REPOSITORY/deb/debian any-version main"
     update_package_lists
     ! is_good_caddy "$(offered_caddy 2> /dev/null)" || return 0
-    errors=$(apt-get update 2>&1 | grep '^[EW]:') || true
-    rm "$list" # a source that fails would stop each update
-    fail "$errors"$'\n'"$problem $fix"
+    [ -z "$is_new" ] || rm "$list" # a source that fails would stop each update
+    fail "$problem $fix"
 }
 
 fetch_caddy_key() {
@@ -392,7 +428,7 @@ update_caddy() {
     local version was_active=''
     version=$(offered_caddy)
     dpkg --compare-versions "$version" gt "$(installed_caddy)" || return 0
-    [[ -z $(apt-mark showhold caddy) ]] || ! has_good_caddy || return 0
+    [ -z "$(apt-mark showhold caddy)" ] || return 0
     [ ! -e "$UNITS/litefs-site.socket" ] || try_caddy "$version"
     ! systemctl --quiet is-active caddy || was_active=yes
     quietly apt-get install --yes --no-install-recommends --option DPkg::Lock::Timeout=600 \
@@ -438,7 +474,7 @@ install_litefs() {
     write "$SITE/litefs-$1/part" -m 755
     "$SITE/litefs-$1/part" version > /dev/null
     mv "$SITE/litefs-$1/part" "$SITE/litefs-$1/litefs"
-    sync "$SITE/litefs-$1"
+    sync --data "$SITE/litefs-$1"
 }
 
 # install_release ID VENV [PACKAGE...] < ARCHIVE
@@ -471,7 +507,7 @@ install_release() {
     sync --file-system "$release"
     rm -f "$release/unused"
     touch "$release/installed"
-    sync "$release"
+    sync --data "$release"
 }
 
 # make_read_only RELEASE. The files keep their owner's right to write, because Python's copies of them inherit that.
@@ -550,6 +586,7 @@ configure() {
     if [ -e "$files/Caddyfile" ]; then
         update <(printf '[Service]\nRestart=always\nRestartSec=1\n') "$UNITS/caddy.service.d/litefs-site.conf" units_changed
         install_connection_limit
+        pin_caddy
         [ -e /etc/caddy/Caddyfile.before-litefs ] || write /etc/caddy/Caddyfile.before-litefs < /etc/caddy/Caddyfile
         update "$files/Caddyfile" /etc/caddy/Caddyfile caddy_changed
     fi
@@ -683,6 +720,17 @@ without_certificate() {
     done
 }
 
+# certificate_facts DOMAIN...: prints "missing DOMAIN" for each one without a certificate, and "account DIGEST DIRECTORY"
+# for each ACME account, with the digest of its key.
+certificate_facts() {
+    local domain digest key
+    for domain in $(without_certificate "$@"); do echo "missing $domain"; done
+    while read -r digest key; do
+        key=${key#"$CADDY"/acme/}
+        echo "account $digest ${key%/*}"
+    done < <(as_caddy find "$CADDY/acme" -path '*/users/*/*.key' -size +0 -exec sha256sum {} + 2> /dev/null)
+}
+
 # certificate_errors DOMAIN. A reload cancels the order that is running.
 certificate_errors() {
     journalctl --quiet --output=cat --unit=caddy --since=-1day | grep -iF "\"identifier\":\"$1\"" |
@@ -714,9 +762,10 @@ install_order_timer() {
     local unit=$UNITS/litefs-certificates
     update <(
         echo 'set -euo pipefail'
-        declare -p PATH CONFIG DEPLOY
-        declare -f content delaying_visitors note_order order_again orders_within without_certificate
-        echo order_again
+        declare -p PATH CADDY CONFIG DEPLOY
+        declare -f as_caddy content delaying_visitors forget_foreign_orders note_order order_again orders_within \
+            without_certificate
+        printf '%s\n' 'forget_foreign_orders || true' order_again
     ) "$CONFIG/order-certificates"
     update <(printf '%s\n' '[Unit]' 'Description=Order missing certificates' '[Service]' Type=oneshot TimeoutStartSec=5min \
         "ExecStart=/bin/bash $CONFIG/order-certificates") "$unit.service" timer_changed
@@ -736,15 +785,42 @@ send_certificate() {
     ((${#paths[@]} == 0)) || as_caddy tar --create --directory "$CADDY/certificates" -- "${paths[@]}"
 }
 
-# receive_certificate < TAR. Caddy does not start with half a file, so each directory appears in one step.
+# receive_certificate < TAR
 receive_certificate() {
     touch "$CONFIG/caddy_changed"
+    receive_directories certificates
+}
+
+# send_account DIRECTORY: prints a tar.
+send_account() { as_caddy tar --create --directory "$CADDY/acme" -- "$1"; }
+
+# receive_account < TAR. Caddy reads its account for each order, so it needs no reload.
+receive_account() { receive_directories acme; }
+
+# receive_directories PART OF THE STORAGE < TAR. Caddy does not start with half a file, so each directory with a key
+# appears in one step.
+receive_directories() {
     # shellcheck disable=SC2016 # the inner shell expands the variables
-    as_caddy sh -ec 'umask 077; rm -rf "$0"; mkdir -p "$0"; cd "$0"; tar --extract; sync ./*/*/*
-        for path in ./*/*; do
-            mkdir -p "../certificates/${path%/*}"; rm -rf "../certificates/$path"; mv -T "$path" "../certificates/$path"
+    as_caddy sh -ec 'umask 077; rm -rf "$0"; mkdir -p "$0"; cd "$0"; tar --extract; find . -exec sync --data {} +
+        find . -name "*.key" -printf "%h\n" | sort -u | while read -r path; do
+            mkdir -p "../$1/${path%/*}"; rm -rf "../$1/$path"; mv -T "$path" "../$1/$path"
         done
-        rm -r "$0"' "$CADDY/received"
+        rm -r "$0"' "$CADDY/received" "$1"
+    forget_foreign_orders
+}
+
+# A renewal may name the certificate that it replaces, and the authority then refuses it unless the same account has
+# ordered both. Caddy names none whose metadata lack the authority. So remove that where this machine lacks the account.
+forget_foreign_orders() {
+    # shellcheck disable=SC2016 # the inner shell expands the variables
+    as_caddy sh -ec 'for file in "$0"/certificates/*/*/*.json; do
+        grep -qsE "\"ca\": ?\"[^\"]" "$file" || continue
+        account=$(sed -nE "s/.*\"account\": ?(\"[^\"]+\").*/\1/p" "$file")
+        if [ -z "$account" ] || ! grep -qsF -- "$account" "$0"/acme/*/users/*/*.json; then
+            sed -Ei "s/\"ca\": ?\"[^\"]*\"/\"ca\": \"\"/" "$file"
+            sync --data "$file"
+        fi
+    done' "$CADDY"
 }
 
 # The DNS service (records/DESIGN.md)
@@ -792,12 +868,12 @@ remove_dns() {
     [ ! -e "$UNITS/litefs-site-dns.service" ] || systemctl --quiet disable --now litefs-site-dns
     rm -f "$UNITS/litefs-site-dns.service" "$CONFIG"/dns.json* "$DNS"/*.installed
     rm -rf "$DNS"
-    sync "$UNITS" "$CONFIG"
+    sync --data "$UNITS" "$CONFIG"
 }
 
 # Switching
 
-store_intent() { write "$SITE/intent.json" <<< "$1"; sync "$SITE"; }
+store_intent() { write "$SITE/intent.json" <<< "$1"; sync --data "$SITE"; }
 
 # switch ID PREVIOUS GENERATION. The server waits while there is no generation.
 switch() {
@@ -805,7 +881,7 @@ switch() {
     set_link previous "$2"
     set_link current "$1"
     if [ -n "$3" ]; then write "$SITE/generation" <<< "$3"; rm -f "$SITE/unswitched"; fi
-    sync "$SITE"
+    sync --data "$SITE"
 }
 
 # From now on, machines with a lower generation stop serving.
@@ -818,7 +894,7 @@ start_timers() {
     for file in "$SITE/current/$(node_name)"/*.timer; do
         if [ -e "$UNITS/${file##*/}" ] && systemctl --quiet is-enabled litefs-site; then
             systemctl --quiet enable --now "${file##*/}"
-            sync "$UNITS"/*.wants
+            sync --data "$UNITS"/*.wants
         fi
     done
 }
@@ -835,7 +911,7 @@ switch_migrated() { echo "$3" > "$DEPLOY/migrated"; switch_and_end_hold "$@"; }
 # No server starts until the next switch, not even after a reboot.
 pin() {
     [ -e "$SITE/unswitched" ] || link_name "$SITE/current" | write "$SITE/unswitched"
-    sync "$SITE"
+    sync --data "$SITE"
 }
 
 # change_data ID PREVIOUS GENERATION FUNCTION ...: prints nothing before its end, so a lost connection does not stop it.
@@ -888,7 +964,7 @@ restart() {
     date +%s > "$DEPLOY/since"
     [ ! -e "$RUN/last_failure" ] || as_site rm -f "$RUN/last_failure" # the next start may have other settings
     systemctl --quiet enable litefs-site
-    sync "$UNITS"/*.wants
+    sync --data "$UNITS"/*.wants
     quietly systemctl restart litefs-site
     start_timers
 }
@@ -944,8 +1020,8 @@ install_update_timer() {
     update <(
         echo 'set -euo pipefail'
         declare -p PATH LC_ALL DEBIAN_FRONTEND NEEDRESTART_SUSPEND CADDY_KEY CADDY_REPOSITORY CONFIG DEPLOY SITE STATE UNITS
-        declare -f as_caddy fail fetch_caddy_key has_good_caddy install_packages installed_caddy is_good_caddy \
-            note_needed_reboot offered_caddy quietly sync_disks try_caddy update_automatically update_caddy \
+        declare -f as_caddy await_cloud_init fail fetch_caddy_key install_packages installed_caddy note_needed_reboot \
+            offered_caddy quietly seconds_since_boot sync_disks try_caddy update_automatically update_caddy \
             update_package_lists write
         echo update_automatically
     ) "$CONFIG/install-updates"
@@ -993,6 +1069,7 @@ note_needed_reboot() {
 needs_update() {
     local changed
     [ ! -e "$CADDY_KEY" ] || fetch_caddy_key 2> /dev/null || true
+    [ ! -e "$UNITS/litefs-site.socket" ] || pin_caddy
     update_package_lists
     quietly apt-get update --error-on=any
     # Not /var/lib/dpkg/status, which each run of dpkg rewrites.
@@ -1139,7 +1216,7 @@ send_copy() { as_site tar --create --directory "$STATE/copies/$1" .; }
 receive_copy() {
     # shellcheck disable=SC2016 # the inner shell expands the variables
     as_site sh -ec 'umask 077; rm -rf "$0"; mkdir -p "$0" "${1%/*}"; tar --extract --directory "$0"
-        find "$0" -exec sync {} +; mv -T "$0" "$1"; sync "${1%/*}" "${0%/*}"' "$STATE/imported" "$STATE/copies/$1"
+        find "$0" -exec sync --data {} +; mv -T "$0" "$1"; sync --data "${1%/*}" "${0%/*}"' "$STATE/imported" "$STATE/copies/$1"
 }
 
 # unpack ID < TAR

@@ -16,6 +16,7 @@ from tests.system.deploy.project import DOMAIN, Project, count_certificates, req
 from tests.system.deploy.saved_site import MODELS, URLS, page, primary, texts
 from tests.system.deploy.test_first_year import passed_second
 from tests.system.deploy.test_other_clusters import UPLOAD_VIEW, upload
+from tests.system.deploy.test_updates import install_earlier_caddy
 
 CADDY = "/var/lib/caddy/.local/share/caddy"
 EMPTY_CERTIFICATES = f"truncate -s 0 {CADDY}/certificates/*/*/*"  # as after a power cut
@@ -91,6 +92,8 @@ def rows_of_uploads(project: Project) -> int:
 def test_upgrade_from_the_last_release(project: Project, machines: Machines) -> None:
     deploy_last_release(project, 1, release=RELEASES[-1])
     assert as_site(machines, 1, "python --version").startswith("Python 3.13.")
+    install_earlier_caddy(machines)
+    wait_until(lambda: request(machines, 1)[0] == 200, "Caddy has restarted")
     urls = {"first": upload(machines, "first")}
     moment = passed_second()
     urls["second"] = upload(machines, "second")
