@@ -24,7 +24,7 @@ from litefs_django.conf.parse import parse_settings
 from litefs_django.conf.settings import LiteFSSettings
 from litefs_django.conf.validators import is_in_memory_name
 from litefs_django.system.errors import SettingProblem, SettingsError
-from litefs_django.system.extras import missing_packages, pip_command
+from litefs_django.system.extras import install_command, missing_packages
 from litefs_django.system.mount_table import is_mounted
 
 ENGINE = "litefs_django.db.backends.sqlite3"
@@ -114,7 +114,7 @@ def _missing_extra(settings: LiteFSSettings) -> SettingProblem | None:
                 "E050",
                 f'LITEFS["{key}"]',
                 f"{value!r} needs {' and '.join(missing)}, which {verb} not installed here.",
-                f"Run: {pip_command(missing)}",
+                f"Run: {install_command(missing)}",
             )
     return None
 

@@ -9,7 +9,7 @@ from litefs_django.checks.configuration import other_sqlite_files
 from litefs_django.conf import site_conf
 from litefs_django.conf.required import deployed_hint
 from litefs_django.conf.validators import backup_url, database_name_problem
-from litefs_django.system.extras import missing_packages, pip_command
+from litefs_django.system.extras import install_command, missing_packages
 
 
 def add_url_argument(parser: CommandParser) -> None:
@@ -25,7 +25,7 @@ def find_url(url: str | None) -> str:
     except ValueError as error:
         raise CommandError(f"--url {url!r} {error}. Write a URL, like 's3://my-bucket/mysite'.") from error
     if missing := missing_packages("backup"):
-        raise CommandError(f"{' and '.join(missing)} must be installed. Run: {pip_command(missing)}")
+        raise CommandError(f"{' and '.join(missing)} must be installed. Run: {install_command(missing)}")
     if found is None:
         raise CommandError('LITEFS["BACKUP"] is missing. Set it, or use --url.')
     return found

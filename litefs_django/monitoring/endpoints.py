@@ -15,7 +15,7 @@ from litefs_django.cluster.peers.applications import PROCESS_HEADER
 from litefs_django.conf import site_conf
 from litefs_django.conf.settings import LiteFSSettings
 from litefs_django.monitoring import health_checks
-from litefs_django.system.extras import pip_command
+from litefs_django.system.extras import install_command
 
 # Health checks and their query parameters.
 _CHECKS = {"primary": (), "replica": ("lag",), "readiness": ("lag",), "serving": ("lag",), "liveness": ()}
@@ -78,7 +78,7 @@ def _read_metrics(request: HttpRequest) -> HttpResponse:
     try:
         from litefs_django.monitoring import node_metrics
     except ImportError as error:
-        reason = f"Metrics need prometheus_client ({error}). Run: {pip_command(['prometheus_client'])}"
+        reason = f"Metrics need prometheus_client ({error}). Run: {install_command(['prometheus_client'])}"
         return JsonResponse({"reason": reason}, status=501)
     return HttpResponse(node_metrics.render(settings), content_type=node_metrics.CONTENT_TYPE)
 

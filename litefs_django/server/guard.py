@@ -27,7 +27,7 @@ from litefs_django.server.request_head import Head, parse_start
 from litefs_django.server.routes import PROBE, find_view
 from litefs_django.server.ticket import Ticket
 from litefs_django.server.watchdog import Watchdog
-from litefs_django.system.extras import pip_command
+from litefs_django.system.extras import install_command
 
 UPLOAD_TIMEOUT = 60.0  # seconds without a byte from the visitor
 DOWNLOAD_TIMEOUT = 600.0  # seconds to send a block; a proxy's buffers hide the progress of a slow visitor
@@ -48,7 +48,7 @@ def refuse_old_gunicorn() -> None:
     if gunicorn.version_info < (27,):
         raise RuntimeError(
             f"The workers of litefs_django need gunicorn 27 or later, not {gunicorn.__version__}. "
-            f"Run: {pip_command(['gunicorn'])}"
+            f"Run: {install_command(['gunicorn'])}"
         )
 
 

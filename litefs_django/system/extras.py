@@ -30,7 +30,7 @@ def missing_packages(extra: str) -> list[str]:
     return [name for name in _EXTRAS[extra] if find_spec(name) is None]
 
 
-def pip_command(modules: Iterable[str]) -> str:
+def install_command(modules: Iterable[str]) -> str:
     """Return the command that installs these modules."""
     return command_for(REQUIREMENTS[name] for name in modules)
 

@@ -30,7 +30,7 @@ from litefs_django.deploy.review.engines import as_replaced_engine, replaced_eng
 from litefs_django.litefs.install import build, requirements
 from litefs_django.litefs.mount import LiteFSMount
 from litefs_django.system.errors import LiteFSError, MountError
-from litefs_django.system.extras import pip_command
+from litefs_django.system.extras import install_command
 from litefs_django.system.threads import run_in_thread
 from litefs_django.system.waiting import wait_for
 
@@ -88,9 +88,11 @@ def _check_requirements(console: Console) -> None:
         raise DeployError(f"LiteFS needs FUSE, and this computer lacks:{lines}")
     servers = ["gunicorn", "uvicorn_worker"] if asgi_application() else ["gunicorn"]
     if packages := [name for name in servers if find_spec(name) is None]:
-        raise DeployError(f'The nodes need more packages, which the extra "local" has. Run: {pip_command(packages)}')
+        raise DeployError(
+            f'The nodes need more packages, which the extra "local" has. Run: {install_command(packages)}'
+        )
     if asgi_application() and not any(map(find_spec, ("websockets", "wsproto"))):
-        console.note(f"Warning: WebSockets need another package. Run: {pip_command(['websockets'])}")
+        console.note(f"Warning: WebSockets need another package. Run: {install_command(['websockets'])}")
 
 
 def _reserve_ports(stack: ExitStack) -> list[int]:

@@ -32,7 +32,7 @@ from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.review import app_checks, mail_checks  # noqa: F401  # registers the checks
 from litefs_django.deploy.review.findings import Description, Finding
 from litefs_django.deploy.review.registry import LoadedSite, site_checks
-from litefs_django.system.extras import pip_command
+from litefs_django.system.extras import install_command
 
 _NOT_SHOWN = (
     "mail.E001",  # W112 has the fix
@@ -212,7 +212,7 @@ def check_records(site: LoadedSite) -> Iterator[Finding]:
             "W115",
             "A dead machine keeps its DNS record. Until you remove it, visitors and webhooks that try this address "
             "first can wait for minutes, or fail.",
-            f'Let the machines manage the records: run `{pip_command(["lexicon"])}`, set LITEFS_DEPLOY["DNS"] in '
+            f'Let the machines manage the records: run `{install_command(["lexicon"])}`, set LITEFS_DEPLOY["DNS"] in '
             f'{site.file} to your provider, like "hetzner", and LITEFS_DNS_AUTH_TOKEN in {deploy.env_file}. Or use '
             "a load balancer.",
             needs_env_file=True,

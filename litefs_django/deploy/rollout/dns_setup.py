@@ -21,7 +21,7 @@ from litefs_django.deploy.packing.rendering import render
 from litefs_django.deploy.records.files import VARIABLE_PREFIX, Config
 from litefs_django.deploy.records.plan import Record, Verdict, type_of
 from litefs_django.deploy.records.request import Job, Listing, request
-from litefs_django.system.extras import pip_command
+from litefs_django.system.extras import install_command
 
 
 class DnsSetup:
@@ -114,7 +114,7 @@ class DnsSetup:
         env_file = self._cluster.deploy.env_file
         assert config is not None
         if find_spec("lexicon") is None:
-            raise DeployError(f'LITEFS_DEPLOY["DNS"] needs dns-lexicon. Run: {pip_command(["lexicon"])}')
+            raise DeployError(f'LITEFS_DEPLOY["DNS"] needs dns-lexicon. Run: {install_command(["lexicon"])}')
         # That module imports dns-lexicon, which is optional.
         from litefs_django.deploy.records.providers import check_options
 

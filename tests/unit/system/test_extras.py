@@ -3,7 +3,7 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django.system.extras import pip_command
+from litefs_django.system.extras import install_command
 from tests.unit.deploy.disk import write
 
 
@@ -21,4 +21,4 @@ def test_a_hint_names_the_tool_of_the_project(
 ) -> None:
     monkeypatch.chdir(write(tmp_path, {file: "", "shop/.git/HEAD": "", "shop/src/manage.py": ""}) / "shop/src")
     monkeypatch.setitem(sys.modules, "pip", None)
-    assert pip_command(["apprise"]) == f'{tool} "apprise>=2.4"'
+    assert install_command(["apprise"]) == f'{tool} "apprise>=2.4"'
