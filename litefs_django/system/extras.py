@@ -8,6 +8,8 @@ from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 
+from litefs_django.system.paths import exists
+
 # By module, as in setup.cfg. The installed metadata may be missing, or belong to another version.
 REQUIREMENTS = {
     "apprise": "apprise>=2.4",
@@ -45,8 +47,8 @@ def _installer() -> str:
     with suppress(OSError):
         for directory in (Path.cwd(), *Path.cwd().parents):
             for name, command in _LOCKS.items():
-                if (directory / name).exists():
+                if exists(directory / name):
                     return command
-            if (directory / ".git").exists():
+            if exists(directory / ".git"):
                 break
     return "pip install" if find_spec("pip") else "uv pip install"  # uv's environments have no pip

@@ -100,7 +100,7 @@ def _check_replacement(cluster: Cluster, console: Console, names: Sequence[str])
     release = cluster.newest.read_release(cluster.newest.facts.current)
     _check_same_nodes(cluster, release)
     _use_deployed_domains(cluster, release)
-    preflight.check_all(cluster, None, lambda warning: console.note(f"Warning: {warning}"))
+    preflight.check_all(cluster, lambda warning: console.note(f"Warning: {warning}"))
     survivors = [machine for machine in cluster.machines if machine.facts.generation]
     if cluster.primary is None and not cluster.has_majority(survivors):
         command = console.command("abandon-lost")

@@ -7,13 +7,16 @@ from django.core.management import call_command
 from django.utils.module_loading import import_string
 
 from litefs_django.deploy.review.fixes import check_needs, find_fixes
+from tests.unit.database import django_db_setup
 from tests.unit.deploy.review.test_settings_findings import Site
+
+__all__ = ["django_db_setup"]
 
 SESSIONS = "django.contrib.sessions"
 REDIS = {"BACKEND": "django_redis.cache.RedisCache", "LOCATION": "redis://:hunter2@127.0.0.1:6379/1"}
 
 
-@pytest.mark.django_db(transaction=True)
+@pytest.mark.django_db
 @pytest.mark.parametrize("machines", ["a", "abc"])
 def test_caches_move_into_the_database(tmp_path: Path, machines: str) -> None:
     remote = REDIS | {"LOCATION": "redis://10.0.0.9"}
