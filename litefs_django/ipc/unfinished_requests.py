@@ -26,6 +26,8 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from litefs_django.system.system_calls import F_OFD_GETLK, F_OFD_SETLK
+
 NAME = "unfinished_requests"
 
 _VIEWS = 1 << 16
@@ -37,9 +39,6 @@ _ANNOUNCEMENT = 16
 _VIEW_GATES = 17
 _WORK = _VIEW_GATES + _VIEWS
 
-# F_OFD_GETLK and F_OFD_SETLK, which conda-forge's Python lacks. Such a lock belongs to a descriptor, not to a process.
-_GET_LOCK = 36
-_SET_LOCK = 37
 _FLOCK = struct.Struct("hhqqi4x")  # type, whence, start, length, pid
 
 
@@ -93,14 +92,14 @@ class _Locks:
         self._descriptor = os.open(f"{run_path}/{NAME}", os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
 
     def lock(self, byte: int) -> None:
-        fcntl.fcntl(self._descriptor, _SET_LOCK, _FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, byte, 1, 0))
+        fcntl.fcntl(self._descriptor, F_OFD_SETLK, _FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, byte, 1, 0))
 
     def unlock(self, byte: int) -> None:
-        fcntl.fcntl(self._descriptor, _SET_LOCK, _FLOCK.pack(fcntl.F_UNLCK, os.SEEK_SET, byte, 1, 0))
+        fcntl.fcntl(self._descriptor, F_OFD_SETLK, _FLOCK.pack(fcntl.F_UNLCK, os.SEEK_SET, byte, 1, 0))
 
     def _find_lock(self, first: int, count: int = 1) -> int | None:
         """Return any one of these bytes that others have locked."""
-        found = fcntl.fcntl(self._descriptor, _GET_LOCK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, first, count, 0))
+        found = fcntl.fcntl(self._descriptor, F_OFD_GETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, first, count, 0))
         kind, _, byte, _, _ = _FLOCK.unpack(found)
         # Linux joins the adjacent locks of one descriptor, so the lock may begin before `first`.
         return None if kind == fcntl.F_UNLCK else max(first, int(byte))
@@ -110,7 +109,7 @@ class _Locks:
 
     def close(self) -> None:
         # Closing is not enough: a process that the view has forked has the descriptor, too.
-        fcntl.fcntl(self._descriptor, _SET_LOCK, _FLOCK.pack(fcntl.F_UNLCK, os.SEEK_SET, 0, 0, 0))
+        fcntl.fcntl(self._descriptor, F_OFD_SETLK, _FLOCK.pack(fcntl.F_UNLCK, os.SEEK_SET, 0, 0, 0))
         self.close_without_unlocking()
 
     def close_without_unlocking(self) -> None:

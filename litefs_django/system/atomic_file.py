@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Self
 
 from litefs_django.system.paths import exists
-from litefs_django.system.system_calls import exchange_files
+from litefs_django.system.system_calls import F_OFD_SETLK, exchange_files
 
 # struct flock: a write lock of the first byte. SQLite locks bytes from 1 GiB on (its "pending byte").
 _FIRST_BYTE = struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, 0, 1, 0)
@@ -50,7 +50,7 @@ class AtomicFile:
     def _lock(self, descriptor: int) -> None:
         try:
             # SQLite drops the process's POSIX locks when it closes the file, but not OFD locks.
-            fcntl.fcntl(descriptor, fcntl.F_OFD_SETLK, _FIRST_BYTE)
+            fcntl.fcntl(descriptor, F_OFD_SETLK, _FIRST_BYTE)
         except (BlockingIOError, PermissionError) as error:
             raise OSError(error.errno, "another process is writing it", str(self.target)) from error
 

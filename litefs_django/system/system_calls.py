@@ -1,4 +1,4 @@
-"""Linux's system calls that `os` and `signal` lack if Python was built for an older Linux, as conda-forge's is."""
+"""Linux's system calls and constants that Python lacks if it was built for an older Linux, as uv's is."""
 
 import ctypes
 import errno
@@ -8,6 +8,9 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
+# For fcntl(). Such a lock belongs to a descriptor, not to a process.
+F_OFD_GETLK = 36
+F_OFD_SETLK = 37
 _MFD_CLOEXEC = 1
 _AT_FDCWD = -100
 _RENAME_EXCHANGE = 2

@@ -18,6 +18,12 @@ BUILD = time.strftime("%Y%m01")  # the date in the name of each archive; `status
 _UNUSED = ("compiler_compat", "conda-meta", "etc", "man", "sbin", "share", "ssl", "x86_64-conda*", "lib/*.a")
 _UNUSED += ("lib/icu", "lib/t[ck]*", "lib/libt[ck]*", "lib/python3*/idlelib", "lib/python3*/site-packages/*")
 _UNUSED += ("lib/python3*/config-*/*.a", "lib/python3*/pydoc_data", "lib/python3*/t[ku]*", "lib/python3*/test")
+# uv's builds for x86_64 are compiled against glibc 2.19, so they lack these names.
+_AS_OLD_AS_UVS = """
+import fcntl, os
+for name in ("F_OFD_GETLK", "F_OFD_SETLK", "copy_file_range", "getrandom", "memfd_create", "pidfd_open"):
+    vars(fcntl).pop(name, None), vars(os).pop(name, None)
+"""
 
 
 def archive(version: str) -> Path:
@@ -37,6 +43,7 @@ def archive(version: str) -> Path:
             path.unlink()  # uv refuses such links
         for path in prefix.glob("lib/python3*/_sysconfig*"):
             path.write_text(path.read_text().replace("/etc/share/", "/usr/share/"))  # the time zones
+        (next(prefix.glob("lib/python3.*/os.py")).parent / "sitecustomize.py").write_text(_AS_OLD_AS_UVS)
         pack = ["tar", "--create", "--use-compress-program=gzip -1", "--file", target, "python"]
         subprocess.run(pack, cwd=target.parent, check=True)
 

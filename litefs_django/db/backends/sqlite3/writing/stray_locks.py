@@ -12,6 +12,7 @@ from pathlib import Path
 
 from litefs_django.db.backends.sqlite3.database_file import DatabaseFile
 from litefs_django.db.backends.sqlite3.writing.wal_index import LOCK
+from litefs_django.system.system_calls import F_OFD_GETLK
 
 _READ_LOCKS = range(124, 128)  # bytes of the -shm file
 
@@ -60,5 +61,5 @@ def release(file: DatabaseFile, device: int) -> None:
 
 def _is_exclusive(index: int, start: int, length: int) -> bool:
     """True if any process has an exclusive lock in this range. F_GETLK would ignore those of this process."""
-    found = fcntl.fcntl(index, fcntl.F_OFD_GETLK, LOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, start, length, 0))
+    found = fcntl.fcntl(index, F_OFD_GETLK, LOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, start, length, 0))
     return bool(LOCK.unpack(found)[0] != fcntl.F_UNLCK)
