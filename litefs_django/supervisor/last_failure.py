@@ -21,7 +21,9 @@ from litefs_django.system.atomic_file import write_atomically
 VARIABLE = "LITEFS_FAILURE_FILE"
 _PROOF = 10.0  # seconds that a node must run, because a server may fail soon after its start
 _MAX_LENGTH = 2000  # characters
-_SECRET_NAME = re.compile("API|AUTH|CREDENTIAL|DSN|KEY|PASS|SECRET|SIG|TOKEN|(ALERT|HEARTBEAT)_URL", re.IGNORECASE)
+_SECRET_NAME = re.compile(
+    "API|AUTH|CREDENTIAL|DSN|HOOK|KEY|PASS|PRIVATE|SALT|SECRET|SIG|TOKEN|(ALERT|HEARTBEAT)_URL", re.IGNORECASE
+)
 _MIN_SECRET = 6  # characters; shorter values, like "1" and "False", are part of any text
 
 

@@ -34,8 +34,8 @@ def choose_versions(deployment: Deployment, clearance: Clearance, requirements: 
         clearance.warnings.append(f"A deploy would stop here, but the dry run goes on without versions. {error}")
         python = PythonBuild(version=requirements.python.minor)
         return Resolution(requirements.root, [*requirements.lines, *requirements.locked], python)
-    # pip has chosen those versions, for one Python and from all indexes, so uv may be unable to keep one.
-    if deployed and release and not release.has_pylock and (changed := resolution.replaced_among(deployed)):
+    # A deployed version may not suit another Python.
+    if deployed and release and release.python != python and (changed := resolution.replaced_among(deployed)):
         clearance.warnings.append(f"The machines get other versions instead of {', '.join(changed)}.")
     return resolution
 

@@ -5,6 +5,8 @@ AWS_ACCESS_KEY_ID=abc
 EMAIL_PASSWORD='with $ and # as they are'
 """
 
+from __future__ import annotations
+
 import io
 import os
 import re

@@ -22,6 +22,7 @@ from litefs_django.deploy.packing.wanted_python import PIN_FILE, WantedPython
 # Root's uv gets only these variables of the environment file. With others, it could run the site's code.
 VARIABLES = ("UV_PYTHON_INSTALL_MIRROR", "UV_PYTHON_DOWNLOADS_JSON_URL", "HTTPS_PROXY", "HTTP_PROXY", "NO_PROXY")
 _UV = "uv>=0.14"
+_PREFERENCES = ("UV_NO_MANAGED_PYTHON", "UV_PYTHON_PREFERENCE")  # these hide the builds, and are for this computer
 _KIND = {"implementation": "cpython", "variant": "default", "os": "linux", "libc": "gnu"}
 _OLD = timedelta(days=120)  # Python has a patch every two months
 
@@ -66,7 +67,8 @@ def _list_builds(program: str, variables: Mapping[str, str], *options: str) -> l
     """Return the builds for Linux that this uv knows, the newest first. Raise Unresolved."""
     command = [program, "python", "list", "--only-downloads", "--all-versions", "--all-platforms", "--all-arches"]
     command += ["--output-format=json", "--no-config", "--color=never", *options]
-    ended = subprocess.run(command, env={**os.environ, **variables}, capture_output=True, encoding="utf-8", check=False)
+    inherited = {name: value for name, value in os.environ.items() if name not in _PREFERENCES}
+    ended = subprocess.run(command, env={**inherited, **variables}, capture_output=True, encoding="utf-8", check=False)
     if ended.returncode:
         raise Unresolved(f"uv cannot list its builds of Python:\n{without_passwords(ended.stderr.strip())}")
     builds = set()

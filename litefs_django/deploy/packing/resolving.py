@@ -92,9 +92,7 @@ class Resolution:
             packages.update(_NEEDED_TO_RUN.get(wanted.name, ()))
             if wanted.name in _SOURCE_ONLY and not (wanted.url or "").endswith(".whl"):
                 packages.update(_COMPILER, _SOURCE_ONLY[wanted.name])
-        built = (package for package in tomllib.loads(self.pylock).get("packages", ()) if "sdist" in package)
-        # Such as lz4 on a new Python. A package that is known to be plain Python needs no compiler.
-        if any(not package.get("wheels") and package["name"] != "pysyncobj" for package in built):
+        if _without_wheels(self.pylock):  # such as lz4 on a new Python
             packages.update(_COMPILER)
         if any("git+" in line for line in self.lines):
             packages.add("git")
@@ -109,6 +107,12 @@ class Resolution:
             if same and not any(pin.specifier.contains(package["version"], prereleases=True) for pin in same):
                 replaced.append(f"{package['name']}=={package['version']}")
         return replaced
+
+
+def _without_wheels(pylock: str) -> set[str]:
+    """Return the packages that the machines build from source, except one that is known to be plain Python."""
+    packages = tomllib.loads(pylock).get("packages", ())
+    return {package["name"] for package in packages if "sdist" in package and not package.get("wheels")} - {"pysyncobj"}
 
 
 def _uses_project_files(lines: Sequence[str]) -> bool:
@@ -138,7 +142,11 @@ class Resolver:
         pylock = deployed
         if not deployed.startswith(heading) or _uses_project_files(requirements.lines):
             self._write_project(own)
-            pylock = heading + self._compile_tested(deployed)
+            pylock = self._compile_tested(deployed)
+            # A version that predates this Python has no wheel for it, and its build may need any library.
+            if deployed and (stale := _without_wheels(pylock) - _without_wheels(deployed)):
+                pylock = self._compile_tested(deployed, stale)
+            pylock = heading + pylock
         return Resolution(requirements.root, self._as_lines(pylock), self._python, pylock)
 
     def _write_project(self, own: Sequence[str]) -> None:
@@ -159,19 +167,19 @@ class Resolver:
             lines.append('requires-dist = ["gunicorn", "uvicorn<0.36"]')
         (self._uv.directory / "pyproject.toml").write_text("\n".join(lines))
 
-    def _compile_tested(self, deployed: str) -> str:
+    def _compile_tested(self, deployed: str, upgraded: Collection[str] = ()) -> str:
         """Return uv's result with tested versions of the server, except where the site needs later ones."""
         with suppress(Conflict):
-            return self._compile(SERVER_LIMITS, deployed)
+            return self._compile(SERVER_LIMITS, deployed, upgraded)
         limits: list[str] = []
-        pylock = self._compile(limits, deployed)
+        pylock = self._compile(limits, deployed, upgraded)
         for limit in SERVER_LIMITS:
             with suppress(Conflict):
-                pylock = self._compile([*limits, limit], deployed)
+                pylock = self._compile([*limits, limit], deployed, upgraded)
                 limits.append(limit)
         return pylock
 
-    def _compile(self, limits: Sequence[str], deployed: str) -> str:
+    def _compile(self, limits: Sequence[str], deployed: str, upgraded: Collection[str]) -> str:
         directory = self._uv.directory
         constraints = directory / "constraints.txt"
         constraints.write_text("\n".join([*self._requirements.constraints, *limits]), "utf-8")
@@ -180,6 +188,7 @@ class Resolver:
         arguments = ["compile", "-", "--no-emit-package=litefs-deploy", f"--constraints={constraints}", "--no-header"]
         arguments += [f"--output-file={self._output}", "--universal", "--fork-strategy=fewest"]
         arguments += [f"--python-version={version}", *(() if deployed else ["--upgrade"])]
+        arguments += [f"--upgrade-package={name}" for name in upgraded]
         lines = [*self._requirements.lines, f"litefs-deploy @ {directory.as_uri()}"]
         source = self._requirements.source or "the site"
         self._uv.pip(arguments, lines, f"resolve the dependencies of {source} for the machines' Python {version}")

@@ -38,9 +38,11 @@ class WantedPython:
 def find_wanted_python(project: Path, pyproject: Pyproject) -> WantedPython:
     """Take .python-version, or else this computer's version as far as pyproject.toml allows it. Raise DeployError."""
     allowed = _read_allowed(pyproject)
-    pin = _read_pin(project)
-    if pin is not None:
-        path, version = pin
+    path, request = _read_pin(project)
+    if request.startswith(("<", ">", "=", "~")):
+        allowed &= _parse_range(request, path)
+    if found := _PIN.fullmatch(request):  # otherwise, it may name a virtual environment of pyenv
+        version = Version(found["version"])
         minor = f"{version.major}.{version.minor}"
         patches = allowed & f"=={version}" if len(version.release) > 2 else allowed
         if version.release < (3, _OLDEST):
@@ -50,11 +52,12 @@ def find_wanted_python(project: Path, pyproject: Pyproject) -> WantedPython:
         return WantedPython(minor=minor, patches=patches, source=PIN_FILE)
     if _admits(allowed, _this_computer()):
         return WantedPython(minor=_this_computer(), patches=allowed, source="this computer")
+    source = path if _admits(_read_allowed(pyproject), _this_computer()) else pyproject.path
     for number in _MINORS:
         if _admits(allowed, f"3.{number}"):
-            return WantedPython(minor=f"3.{number}", patches=allowed, source=pyproject.path.name)
+            return WantedPython(minor=f"3.{number}", patches=allowed, source=source.name)
     raise DeployError(
-        f'{pyproject.path} requires Python "{allowed}", but litefs_django needs 3.{_OLDEST} or later. Allow that '
+        f'{source} requires Python "{allowed}", but litefs_django needs 3.{_OLDEST} or later. Allow that '
         "version there, and update the lock file if you have one."
     )
 
@@ -67,16 +70,15 @@ def _admits(allowed: SpecifierSet, minor: str) -> bool:
     return any(allowed.contains(f"{minor}.{patch}") for patch in range(100))
 
 
-def _read_pin(project: Path) -> tuple[Path, Version] | None:
-    """Return the nearest file and its version; None if it names none, but, say, a virtual environment of pyenv."""
+def _read_pin(project: Path) -> tuple[Path, str]:
+    """Return the nearest file and its first line; "" without one."""
     path = next((each / PIN_FILE for each in directories(project) if (each / PIN_FILE).is_file()), None)
     if path is None:
-        return None
+        return project / PIN_FILE, ""
     request = next(iter(split_lines(read_text(path))), "").strip().lower()
     if _OTHER_KIND.match(request):
         raise DeployError(f'{path} has "{request}", but the machines run only the standard CPython. Write 3.{_OLDEST}.')
-    found = _PIN.fullmatch(request)
-    return (path, Version(found["version"])) if found else None
+    return path, request
 
 
 def _read_allowed(pyproject: Pyproject) -> SpecifierSet:
@@ -87,9 +89,11 @@ def _read_allowed(pyproject: Pyproject) -> SpecifierSet:
         text = re.sub(r"^~?(\d+\.\d+)\.?$", r"==\1.*", text)
         text = re.sub(r"^~(?=\d)", "~=", text)
         text = re.sub(r"^(?=\d)", "==", re.sub(r"(?<=\d) +(?=[<>!])", ",", text))
+    return _parse_range(text, pyproject.path)
+
+
+def _parse_range(text: str, path: Path) -> SpecifierSet:
     try:
         return SpecifierSet(text)
     except InvalidSpecifier:
-        raise DeployError(
-            f'{pyproject.path} requires Python "{text}", which is invalid. Write ">=3.{_OLDEST}".'
-        ) from None
+        raise DeployError(f'{path} has the invalid range "{text}" for Python. Write ">=3.{_OLDEST}".') from None

@@ -61,6 +61,7 @@ def choose(site: Path, pin: str = "", requires: str = "", **environment: str) ->
         ("cpython@3.15", "", "3.15.1"),
         ("cpython-3.15.0-macos-aarch64-none", "", "3.15.0"),
         ("3.15.0/envs/shop", "", "3.15.0"),
+        (">=3.15", ">=3.10", "3.15.1"),
         ("shop-test", "", "3.14.10"),
     ],
 )
@@ -96,6 +97,12 @@ def test_the_forms_of_poetry(site: Path, text: str) -> None:
 def test_the_nearest_file_counts(site: Path) -> None:
     write(site, {".python-version": "3.14", "src/.python-version": "3.15", "other/manage.py": ""})
     assert [find_requirements(site / name).python.minor for name in ("src", "other")] == ["3.15", "3.14"]
+
+
+@pytest.mark.parametrize("variable", ["UV_NO_MANAGED_PYTHON=1", "UV_PYTHON_PREFERENCE=only-system"])
+def test_a_computer_that_avoids_the_pythons_of_uv(site: Path, monkeypatch: pytest.MonkeyPatch, variable: str) -> None:
+    monkeypatch.setenv(*variable.split("="))
+    assert choose(site).version == "3.14.10"
 
 
 def test_the_list_of_the_environment_file(site: Path, tmp_path: Path) -> None:

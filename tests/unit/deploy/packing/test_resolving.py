@@ -180,6 +180,16 @@ def test_another_python_gets_its_own_dependencies_and_keeps_the_versions(site: S
     assert (found["a"], found["removed"]) == ("a==1", "removed==1")
 
 
+def test_a_version_without_a_wheel_for_the_new_python_is_not_kept(site: Site) -> None:
+    wheel(site.index, "a", 1, tag="cp314-cp314-manylinux2014_x86_64")
+    (site.index / "a-1.tar.gz").touch()
+    site.resolve("a")
+    wheel(site.index, "a", 2, tag="cp315-cp315-manylinux2014_x86_64")
+    site.python = PythonBuild(version="3.15.1")
+    assert site.resolve("a")["a"] == "a==2"
+    assert site.result.packages == []
+
+
 def test_a_package_for_a_later_python(site: Site) -> None:
     wheel(site.index, "a", 1, more="Requires-Python: >=3.15\n")
     with pytest.raises(DeployError, match=r"(?s)the machines' Python 3\.14\.1.*Python ?>=3\.15"):
