@@ -4,6 +4,8 @@ The public names are imported when they are first used (PEP 562), because the su
 not load Django.
 """
 
+from __future__ import annotations
+
 from litefs_django.version import __version__ as __version__
 
 __all__ = [

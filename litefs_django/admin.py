@@ -1,5 +1,7 @@
 """The page "LiteFS cluster" in Django's admin."""
 
+from __future__ import annotations
+
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 

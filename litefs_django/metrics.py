@@ -3,6 +3,8 @@
 The metrics of the node are in `monitoring/node_metrics.py`.
 """
 
+from __future__ import annotations
+
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress

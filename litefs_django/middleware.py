@@ -5,6 +5,8 @@ Put it first in MIDDLEWARE (only monitoring tools may precede it):
     MIDDLEWARE = ["litefs_django.middleware.LiteFSMiddleware", *MIDDLEWARE]
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 

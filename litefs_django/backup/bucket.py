@@ -1,5 +1,7 @@
 """A backup in object storage, with only those requests that all services have: no conditional writes, and no copies."""
 
+from __future__ import annotations
+
 import logging
 import os
 import re

@@ -1,5 +1,7 @@
 """Opens a backup for reading. Unlike store.py, this module can be imported without the extra "backup"."""
 
+from __future__ import annotations
+
 import os
 from pathlib import Path
 from typing import TYPE_CHECKING

@@ -6,6 +6,8 @@ databases is explained in backup/DESIGN.md, "Added databases".
 In this module, `file` is the file name of a database. A database in DATABASES is *configured*; any other is *added*.
 """
 
+from __future__ import annotations
+
 import json
 import sqlite3
 import time

@@ -1,5 +1,7 @@
 """The steps of a restore that litefs_restore, litefs_recover and `litefs_deploy restore` share."""
 
+from __future__ import annotations
+
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

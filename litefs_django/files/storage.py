@@ -1,5 +1,7 @@
 """A storage that keeps files in the database, so that LiteFS replicates them to every node."""
 
+from __future__ import annotations
+
 import io
 from collections.abc import Iterator
 from contextlib import nullcontext, suppress

@@ -1,5 +1,7 @@
 """Problems in the answers of the nodes' LiteFS."""
 
+from __future__ import annotations
+
 from collections.abc import Collection, Iterator
 from typing import TYPE_CHECKING
 

@@ -7,6 +7,8 @@ A node that loses the role between its claim and the start gives the claim back.
 that in a file (ipc/unstarted_jobs.py). The waiting nodes ask its supervisor, and the next primary replaces the claim.
 """
 
+from __future__ import annotations
+
 import hashlib
 import os
 import sys

@@ -1,5 +1,7 @@
 """The loop of litefs_worker, and its handling of interrupted tasks. Importing this module needs django-tasks-db."""
 
+from __future__ import annotations
+
 import logging
 import random
 import time

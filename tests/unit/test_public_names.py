@@ -2,6 +2,7 @@ import json
 import pickle
 import subprocess
 import sys
+from textwrap import dedent
 from unittest.mock import Mock
 
 import pytest
@@ -97,3 +98,19 @@ def test_the_app_imports_no_optional_part() -> None:
     modules = modules_after(_ONLY_THE_APP)
     assert {"litefs_django.forwarding.flow", "litefs_django.db.backends.sqlite3.base"} <= modules
     assert modules.isdisjoint(f"litefs_django.{part}" for part in parts)
+
+
+@pytest.mark.slow
+def test_each_signature_can_be_inspected() -> None:
+    """inspect.signature() evaluates annotations. Those that only mypy can read need the import from __future__."""
+    code = """
+        import annotationlib, django, importlib, inspect, pkgutil, litefs_django
+        django.setup()
+        for found in pkgutil.walk_packages(litefs_django.__path__, "litefs_django."):
+            if not found.name.endswith(("__main__", "_settings", "deployed_urls", "task_worker")):
+                for value in list(vars(importlib.import_module(found.name)).values()):
+                    if issubclass(type(value), (type, type(lambda: 0))) and value.__module__ == found.name:
+                        for each in (value, *filter(inspect.isfunction, vars(value).values())):
+                            annotationlib.get_annotations(each)
+    """
+    subprocess.run([sys.executable, "-c", dedent(code)], check=True)

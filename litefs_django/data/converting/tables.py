@@ -1,5 +1,7 @@
 """The tables that both databases have, and the objects that only one of them has."""
 
+from __future__ import annotations
+
 from collections.abc import Iterator
 from dataclasses import dataclass
 from operator import itemgetter

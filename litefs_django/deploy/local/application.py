@@ -1,5 +1,7 @@
 """Loads the site on this computer, and serves its static files."""
 
+from __future__ import annotations
+
 import os
 from collections.abc import Callable
 from contextlib import suppress

@@ -4,6 +4,8 @@ An *addition* is a migration after which older code still reads and writes its t
 migrations applied if all are additions. Otherwise it unapplies all of them (unapplying.py).
 """
 
+from __future__ import annotations
+
 import re
 from collections.abc import Collection, Iterable, Iterator
 from typing import Any

@@ -1,5 +1,7 @@
 """The tasks of a restore: they make the files from the backup or a kept copy, import them, and check the undo."""
 
+from __future__ import annotations
+
 import shutil
 import sqlite3
 import time

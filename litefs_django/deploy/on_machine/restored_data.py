@@ -4,6 +4,8 @@ The release that wrote the data may be gone, and so may its SECRET_KEY. So each 
 backup.
 """
 
+from __future__ import annotations
+
 import hashlib
 import secrets
 from collections.abc import Iterator

@@ -1,5 +1,7 @@
 """Serves the shared directories below STATIC_ROOT. Caddy leaves these to the site, because it cannot read a mount."""
 
+from __future__ import annotations
+
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 

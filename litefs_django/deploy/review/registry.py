@@ -3,6 +3,8 @@
 Django calls a check without arguments. So a group holds its subject while it runs, and its checks are silent otherwise.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Iterable, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass

@@ -14,6 +14,8 @@ Each purpose has its own key (`keys.py`). The keys depend on the version of forw
 of another version like forged ones.
 """
 
+from __future__ import annotations
+
 import binascii
 import hmac
 import json

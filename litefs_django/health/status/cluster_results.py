@@ -1,5 +1,7 @@
 """The result of `litefs_django.cluster_status()`. Unlike status.py, this module can be imported on any system."""
 
+from __future__ import annotations
+
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import datetime

@@ -1,5 +1,7 @@
 """`manage.py litefs_backups`: list or verify the backup, or make this node its writer."""
 
+from __future__ import annotations
+
 from typing import TYPE_CHECKING
 
 from django.core.management.base import CommandError, CommandParser

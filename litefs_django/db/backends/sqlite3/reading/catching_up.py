@@ -7,6 +7,8 @@ Servers are exempt, since the middleware decides what a replica may read. So are
 commands of this app, which start and repair a node, and get the data out of a cluster without a primary.
 """
 
+from __future__ import annotations
+
 import math
 import sys
 import time
