@@ -171,7 +171,7 @@ def partition(machines: Machines, named: subprocess.Popen[bytes]) -> int:
         finally:
             named.send_signal(signal.SIGCONT)
         wait_for_records(machines, *others)
-        assert request(machines, cut_off)[0] == 200
+        assert request(machines, cut_off, "/static/first.css")[0] == 200  # it runs, but has no primary for a view
         assert request(machines, cut_off, "/litefs/serving?lag=10s") == (503, '{"serving": false}')
 
         # As by a late request of the former primary.
