@@ -12,18 +12,20 @@ from litefs_django.deploy.packing.release import PYLOCK, Release
 from litefs_django.deploy.packing.requirements import Requirements
 from litefs_django.deploy.packing.resolving import Resolution, Resolver, as_pylock
 from litefs_django.deploy.packing.uv_runner import Unresolved, Uv
+from litefs_django.deploy.packing.wanted_python import WantedPython, find_wanted_python
 
 
 def choose_versions(deployment: Deployment, clearance: Clearance, requirements: Requirements, site: Site) -> Resolution:
     """Return the Python and the packages for the release, whose files the review has copied. Raise DeployError."""
     cluster = deployment.cluster
     clearance.warnings += requirements.warnings
+    wanted = find_wanted_python(deployment.project)
     deployed = ""
     release = clearance.deployed_release
     uv = Uv(requirements, deployment.temporary / "site", site.environment)
     architectures = {machine.facts.architecture for machine in cluster.machines} - {""}
     try:
-        python = _choose_python(deployment, clearance, uv)
+        python = _choose_python(clearance, uv, wanted)
         if cluster.newest and release and not clearance.updates_requirements:
             deployed = _read_deployed(cluster.newest, release)
         resolver = Resolver(uv, python, architectures or {"x86_64"})
@@ -32,7 +34,7 @@ def choose_versions(deployment: Deployment, clearance: Clearance, requirements: 
         if not clearance.is_dry_run:
             raise
         clearance.warnings.append(f"A deploy would stop here, but the dry run goes on without versions. {error}")
-        python = PythonBuild(version=requirements.python.minor)
+        python = PythonBuild(version=wanted.minor)
         return Resolution(requirements.root, [*requirements.lines, *requirements.locked], python)
     # A deployed version may not suit another Python.
     if deployed and release and release.python != python and (changed := resolution.replaced_among(deployed)):
@@ -40,9 +42,8 @@ def choose_versions(deployment: Deployment, clearance: Clearance, requirements: 
     return resolution
 
 
-def _choose_python(deployment: Deployment, clearance: Clearance, uv: Uv) -> PythonBuild:
+def _choose_python(clearance: Clearance, uv: Uv, wanted: WantedPython) -> PythonBuild:
     """Keep the deployed build while the project allows it."""
-    wanted = uv.requirements.python
     if not wanted.is_this_computers:
         clearance.warnings.append(
             f"The machines get Python {wanted.minor} ({wanted.source}), but the checks on this computer use "
@@ -51,7 +52,7 @@ def _choose_python(deployment: Deployment, clearance: Clearance, uv: Uv) -> Pyth
     deployed = clearance.deployed_release.python if clearance.deployed_release else None
     if deployed and wanted.allows(deployed.version) and not clearance.updates_requirements:
         return deployed
-    python = choose_build(uv)
+    python = choose_build(uv, wanted)
     if deployed is None or deployed.name != python.name:
         instead = f" instead of {deployed.name}" if deployed else ""
         clearance.notes.append(f"The machines get Python {python.name}{instead} (version from {wanted.source}).")

@@ -48,8 +48,10 @@ def _all_variables(path: Path) -> dict[str, str]:
 def _entries(path: Path) -> list[Binding]:
     try:
         return _parse(path.read_text("utf-8-sig") if exists(path) else "")
-    except (OSError, UnicodeError) as error:
-        raise DeployError(f"{path} cannot be read as UTF-8 text: {getattr(error, 'strerror', 'invalid')}.") from None
+    except OSError as error:
+        raise DeployError(f"{path} cannot be read: {error.strerror}.") from None
+    except UnicodeError:
+        raise DeployError(f"{path} is not UTF-8 text. Save it with that encoding.") from None
 
 
 def _parse(text: str) -> list[Binding]:

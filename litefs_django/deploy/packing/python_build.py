@@ -45,7 +45,7 @@ class PythonBuild:
         return f"{self.version}+{self.build}" if self.build else self.version
 
 
-def choose_build(uv: Uv) -> PythonBuild:
+def choose_build(uv: Uv, wanted: WantedPython) -> PythonBuild:
     """Return the newest build that the project allows, from the list of the index's newest uv. Raise DeployError."""
     output = uv.directory / "pylock.uv.toml"
     arguments = ["compile", "-", "--universal", "--upgrade", "--only-binary=uv", f"--output-file={output}"]
@@ -58,7 +58,7 @@ def choose_build(uv: Uv) -> PythonBuild:
         uv.pip(["install", "--requirements=-", f"--target={target}"], [*uv.options, f"uv=={package['version']}"], task)
         program = str(next(target.glob("*/uv.exe"), target / "bin/uv"))
     variables = {name: uv.environment[name] for name in VARIABLES if name in uv.environment and "PROXY" not in name}
-    build = _newest_allowed(_list_builds(program, variables), uv.requirements.python)
+    build = _newest_allowed(_list_builds(program, variables), wanted)
     hashes = sorted(f"sha256:{wheel['hashes']['sha256']}" for wheel in package["wheels"])
     return replace(build, uv=package["version"], uv_hashes=hashes)
 

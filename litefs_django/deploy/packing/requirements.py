@@ -14,7 +14,6 @@ from litefs_django.deploy.packing import dependency_files
 from litefs_django.deploy.packing.declarations import Pyproject
 from litefs_django.deploy.packing.lock_files import LEFT_OUT
 from litefs_django.deploy.packing.pip_format import hashes_in, is_option, local_path, package_name, parse, relocate
-from litefs_django.deploy.packing.wanted_python import WantedPython, find_wanted_python
 from litefs_django.system.extras import REQUIREMENTS
 
 _OWN_REPOSITORY = re.compile(r"(-e\s*)?git\+\S*/litefs[-_]django(\.git)?(@[^\s#]*)?")
@@ -27,7 +26,6 @@ class Requirements:
     """All lines have pip's format, with paths relative to `root`."""
 
     root: Path  # the directory to deploy
-    python: WantedPython
     source: str = ""  # the file that names the dependencies, relative to `root`
     lines: Sequence[str] = ()  # pip's options, and the requirements to resolve
     constraints: Sequence[str] = ()
@@ -44,12 +42,11 @@ class Requirements:
 def find_requirements(project: Path) -> Requirements:
     """Read the site's dependencies from a file beside manage.py, or above it in the same git repository."""
     root, path = dependency_files.choose(project)
-    pyproject = Pyproject(root)
-    python = find_wanted_python(project, pyproject)
     if path is None:  # as after startproject
         warning = "The project lists no dependencies, so the machines get only Django. Write a requirements.txt."
         lines = [f"django~={django.VERSION[0]}.{django.VERSION[1]}.0"]
-        return Requirements(root=root, python=python, lines=lines, warnings=[warning])
+        return Requirements(root=root, lines=lines, warnings=[warning])
+    pyproject = Pyproject(root)
     used = {path.resolve()}
     lines, constraints = dependency_files.read(root, path, used)
     root, names = _for_machines(lines, root, path, pyproject.name)
@@ -70,9 +67,16 @@ def find_requirements(project: Path) -> Requirements:
         lines=lines,
         constraints=constraints,
         locked=locked,
-        python=python,
         warnings=[_describe_ignored(other.relative_to(root), source) for other in ignored],
     )
+
+
+def find_root(project: Path) -> Path:
+    """Return the directory to deploy, also if the project's files have a mistake. The checks report that."""
+    try:
+        return find_requirements(project).root
+    except DeployError:
+        return project
 
 
 def _as_constraint(line: str, name: str) -> str:

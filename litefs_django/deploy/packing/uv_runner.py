@@ -59,7 +59,8 @@ class Uv:
             kind = Conflict if ended.returncode == 1 else Unresolved
             raise kind(
                 f"uv cannot {task}:\n{reason}\n"
-                "If versions conflict, change yours, and update the lock file if you have one. This computer must "
+                "If versions conflict, change yours, and update the lock file if you have one. litefs-deploy stands "
+                "for the packages that a deploy adds, such as gunicorn. This computer must "
                 "reach each index and repository. For a private index, add to the environment file: "
                 "PIP_EXTRA_INDEX_URL=https://USER:PASSWORD@HOST/PATH"
             )

@@ -10,7 +10,7 @@ from packaging.version import Version
 
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.packing.declarations import Pyproject
-from litefs_django.deploy.packing.dependency_files import directories
+from litefs_django.deploy.packing.dependency_files import choose, directories
 from litefs_django.deploy.packing.pip_format import read_text, split_lines
 
 PIN_FILE = ".python-version"
@@ -35,13 +35,14 @@ class WantedPython:
         return self.minor == _this_computer()
 
 
-def find_wanted_python(project: Path, pyproject: Pyproject) -> WantedPython:
+def find_wanted_python(project: Path) -> WantedPython:
     """Take .python-version, or else this computer's version as far as pyproject.toml allows it. Raise DeployError."""
+    pyproject = Pyproject(choose(project)[0])
     allowed = _read_allowed(pyproject)
     path, request = _read_pin(project)
     if request.startswith(("<", ">", "=", "~")):
         allowed &= _parse_range(request, path)
-    if found := _PIN.fullmatch(request):  # otherwise, it may name a virtual environment of pyenv
+    if found := _PIN.fullmatch(request):
         version = Version(found["version"])
         minor = f"{version.major}.{version.minor}"
         patches = allowed & f"=={version}" if len(version.release) > 2 else allowed
@@ -76,8 +77,12 @@ def _read_pin(project: Path) -> tuple[Path, str]:
     if path is None:
         return project / PIN_FILE, ""
     request = next(iter(split_lines(read_text(path))), "").strip().lower()
+    fix = f"Write only its number, like {_this_computer()}."
     if _OTHER_KIND.match(request):
-        raise DeployError(f'{path} has "{request}", but the machines run only the standard CPython. Write 3.{_OLDEST}.')
+        raise DeployError(f'{path} has "{request}", but the machines run only the standard CPython. {fix}')
+    # Other texts may name a virtual environment of pyenv.
+    if re.match(r"""["'v]?\d(?!$)""", request) and not _PIN.fullmatch(request):
+        raise DeployError(f'{path} has "{request}", which is no version. {fix}')
     return path, request
 
 

@@ -20,7 +20,7 @@ from litefs_django.deploy.machines.machine import resolve_destination
 from litefs_django.deploy.packing.environment_file import readable_variables
 from litefs_django.deploy.packing.import_paths import is_in_project
 from litefs_django.deploy.packing.rendering import render
-from litefs_django.deploy.packing.requirements import find_requirements
+from litefs_django.deploy.packing.requirements import find_root
 from litefs_django.deploy.project import upload_access
 from litefs_django.deploy.project.loading import LoadedSettings, Loader, base_module
 from litefs_django.deploy.project.project import Project
@@ -122,7 +122,7 @@ def draft_settings(
         console.note(f"The machines get a new SECRET_KEY. {fix}")
     project = Project(
         directory=file.project,
-        root=_find_root(file.project),
+        root=find_root(file.project),
         deployment=file.name,
         file=file.path.name,
         deploy=deploy,
@@ -254,13 +254,6 @@ def _renamed_databases(loaded: LoadedSettings) -> dict[str, str]:
         alias: Path(database.get("NAME") or "") for alias, database in own.items() if site_conf.uses_litefs(database)
     }
     return {alias: path.name for alias, path in paths.items() if len(path.parts) > 1}
-
-
-def _find_root(directory: Path) -> Path:
-    try:
-        return find_requirements(directory).root
-    except DeployError:  # the checks report it
-        return directory
 
 
 def _new_media_root(project: Project) -> str:

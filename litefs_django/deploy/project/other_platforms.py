@@ -9,6 +9,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from litefs_django.conf.directories import is_general
+from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.packing.pip_format import read_text
 from litefs_django.deploy.project.project import Project
 from litefs_django.deploy.project.secret_values import without_secrets
 from litefs_django.system.paths import exists
@@ -98,6 +100,6 @@ def _find_files(project: Project, name: re.Pattern[str]) -> list[Path]:
 
 def _read(path: Path) -> str:
     try:
-        return path.read_text("utf-8-sig", "replace")
-    except OSError:  # the site does not need this file
+        return read_text(path)
+    except DeployError:  # the site does not need this file
         return ""

@@ -21,7 +21,7 @@ def describe_unset(shipped: LoadedSettings, environment: Mapping[str, str], env_
     if others := sorted(shipped.defaults.keys() - defaults.keys()):
         lines.append(f"Without a known default: {', '.join(others)}")
     if lines:
-        heading = f"The settings read variables that {env_file} lacks, so the machines use these defaults:"
+        heading = f"The settings read variables that {env_file} lacks. These are their defaults:"
         yield "\n    ".join([heading, *lines])
 
     # A default may also come from the code, or from a file. A list has such a URL beside those for production.

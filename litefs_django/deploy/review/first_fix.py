@@ -16,7 +16,7 @@ from litefs_django.deploy.common.fix import Fix
 from litefs_django.deploy.common.storages import storage_directories
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
-from litefs_django.deploy.packing.requirements import find_requirements
+from litefs_django.deploy.packing.requirements import find_root
 from litefs_django.deploy.project.first_settings import MAIL_ADMINS, FirstArguments, draft_settings
 from litefs_django.deploy.project.loading import LoadedSettings, Loader
 from litefs_django.deploy.project.project import Project
@@ -55,7 +55,7 @@ def _find_fix(
     """Return what the generated settings lack, wherever there is one right answer, or the owner gives it."""
     fixes = []
     with suppress(DeployError):  # the checks report it, together with the other problems
-        project = Project.of_deployment(file, find_requirements(file.project).root, deploy, loaded)
+        project = Project.of_deployment(file, find_root(file.project), deploy, loaded)
         fixes.append(first_fix(project))
         fixes.append(_offer_assets(project, Fix.combine(fixes), console, is_dry_run=is_dry_run))
     # An explicit False in the site's own settings stays.

@@ -18,6 +18,7 @@ from litefs_django.deploy.packing.python_build import VARIABLES, PythonBuild, ch
 from litefs_django.deploy.packing.rendering import render
 from litefs_django.deploy.packing.requirements import find_requirements
 from litefs_django.deploy.packing.uv_runner import Uv
+from litefs_django.deploy.packing.wanted_python import find_wanted_python
 from tests.support.python_builds import entry
 from tests.support.requirements import require_program
 from tests.unit.deploy.checkout import FIRST, VERBOSE, Checkout
@@ -46,7 +47,7 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def choose(site: Path, pin: str = "", requires: str = "", **environment: str) -> PythonBuild:
     write(site, {".python-version": pin} if pin else {})
     write(site, {"pyproject.toml": f'[project]\nrequires-python = "{requires}"'} if requires else {})
-    return choose_build(Uv(find_requirements(site), site, environment))
+    return choose_build(Uv(find_requirements(site), site, environment), find_wanted_python(site))
 
 
 @pytest.mark.parametrize(
@@ -78,6 +79,8 @@ def test_the_version(site: Path, pin: str, requires: str, version: str) -> None:
         ("3.14.1", ">=3.14.2", "Change one"),
         ("3.14t", "", "only the standard CPython"),
         ("pypy@3.14", "", "only the standard CPython"),
+        ("3.14.x", "", "no version"),
+        ('"3.14"', "", "no version"),
         ("", "new", "invalid"),
         ("3.14.3", "", 'no build .* "==3.14.3". Write 3.14 '),
         ("3.19", "", "no build .* Write 3.15 "),
@@ -96,7 +99,7 @@ def test_the_forms_of_poetry(site: Path, text: str) -> None:
 
 def test_the_nearest_file_counts(site: Path) -> None:
     write(site, {".python-version": "3.14", "src/.python-version": "3.15", "other/manage.py": ""})
-    assert [find_requirements(site / name).python.minor for name in ("src", "other")] == ["3.15", "3.14"]
+    assert [find_wanted_python(site / name).minor for name in ("src", "other")] == ["3.15", "3.14"]
 
 
 @pytest.mark.parametrize("variable", ["UV_NO_MANAGED_PYTHON=1", "UV_PYTHON_PREFERENCE=only-system"])
@@ -154,6 +157,16 @@ def test_a_deploy_keeps_the_build_until_an_update(checkout: Checkout, tmp_path: 
     assert build("--update-requirements") == f"{minor}.2+20260101"
     checkout.add({".python-version": "3.19"})
     assert build() == "3.19.0+20260101"
+
+
+@pytest.mark.slow
+def test_a_wrong_version_is_the_only_refusal(checkout: Checkout) -> None:
+    caches = {"default": {"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": "redis://localhost"}}
+    checkout.add({".python-version": "3.12", "shop/settings.py": f"CACHES = {caches}"})
+    result = checkout.deploy(*FIRST, "--noinput")
+    assert ".python-version" in result.refusal
+    assert not result.errors
+    assert not (checkout.path / "litefs_settings.py").exists()
 
 
 def install(release: Path, python: PythonBuild, sent: Path) -> subprocess.CompletedProcess[str]:

@@ -34,9 +34,9 @@ def test_requirements_of_powershell(tmp_path: Path) -> None:
 
 
 def test_pyproject(tmp_path: Path) -> None:
-    write(tmp_path, {"pyproject.toml": '[project]\nrequires-python = ">=3.20"\ndependencies = ["a", "litefs_django"]'})
+    write(tmp_path, {"pyproject.toml": '[project]\ndependencies = ["a", "litefs_django"]'})
     found = find_requirements(tmp_path)
-    assert (found.lines, found.python.minor) == (["a"], "3.20")
+    assert found.lines == ["a"]
 
 
 def test_names_of_extras_and_groups_are_normalized(tmp_path: Path) -> None:
