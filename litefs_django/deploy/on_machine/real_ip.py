@@ -29,4 +29,8 @@ def with_header(scope: dict[str, Any]) -> dict[str, Any]:
 
 def _is_own(path: str) -> bool:
     """Return True for the health checks and the metrics. With the header, they would take each client for a proxy."""
-    return path.startswith("/litefs/") and is_endpoint(path, site_conf.get_settings())
+    return (
+        path.startswith("/litefs/")
+        and site_conf.is_enabled_in_settings()
+        and is_endpoint(path, site_conf.get_settings())
+    )

@@ -74,6 +74,7 @@ _FILES = {
                 "release": RELEASE, "node": os.environ.get("NODE"), "last": last and last.text, "user": os.getuid(),
                 "client": request.META["REMOTE_ADDR"], "url": request.build_absolute_uri(),
                 "secret": os.environ.get("API_KEY"), "entry": request.headers.get("Entry"),
+                "real_ip": request.headers.get("X-Real-IP"),
             })
 
         def texts(request):
@@ -284,6 +285,7 @@ def request(machines: Machines, number: int, path: str = "/", text: str | None =
             connection.sock.connect((address(number), 443))
             connection.sock.settimeout(100)
             headers = {"Content-Type": "application/x-www-form-urlencoded", "X-Forwarded-For": "192.0.2.1"}
+            headers["X-Real-IP"] = "192.0.2.1"
             connection.request("GET" if text is None else "POST", path, text and f"text={text}", headers)
             with connection.getresponse() as response:
                 return response.status, response.read().decode(errors="replace")

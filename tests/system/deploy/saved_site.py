@@ -91,6 +91,7 @@ def add_data_and_secrets(project: Project) -> None:
 def deploy_first(project: Project, machines: Machines, *arguments: str) -> None:
     output = project.deploy(*arguments, answers="y\n")
     assert output.endswith("Healthy.\n")
+    assert "was not tried" not in output
     assert "(litefs_django.W115) A dead machine keeps its DNS record." in output
     assert "(litefs_django.W110) Stored texts have 1 link" in output
     assert count_certificates(machines) > 0
@@ -104,6 +105,7 @@ def deploy_first(project: Project, machines: Machines, *arguments: str) -> None:
             "last": "local",
             "secret": SECRET,
             "client": "10.0.0.100",
+            "real_ip": "10.0.0.100",
             "url": f"https://{DOMAIN}/",
         }
         assert request(machines, number, "/media/a.txt")[0] == 403

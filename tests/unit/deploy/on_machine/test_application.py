@@ -70,6 +70,12 @@ def test_real_ip_under_wsgi(environ: dict[str, str], address: str | None) -> Non
     assert application.wsgi(f"{__name__}.wsgi_real_ip")(environ, None) == address
 
 
+def test_real_ip_in_a_rehearsal(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    settings.LITEFS = {"ENABLED": False}
+    monkeypatch.setitem(settings.DATABASES["default"], "NAME", "/copies/db.sqlite3")
+    assert application.wsgi(f"{__name__}.wsgi_real_ip")({"PATH_INFO": "/litefs/liveness"}, None) == "127.0.0.1"
+
+
 @pytest.mark.parametrize("kind", ["http", "websocket"])
 def test_real_ip_under_asgi(kind: str) -> None:
     send = AsyncMock()
