@@ -4,7 +4,7 @@ The start script of a deployed machine names the file in a variable. Without tha
 time, and then the reason:
 
     1767225600
-    The restore failed.
+    The check or the restore of LITEFS["BACKUP"] failed.
     CommandError: The bucket does not exist.
 """
 

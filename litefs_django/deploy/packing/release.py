@@ -248,7 +248,8 @@ class ReleaseBuilder:
         with tarfile.open(archive, "w:gz", compresslevel=3) as tar:
             for name, data in contents.items():
                 tar.addfile(_entry(name, len(data), _mode(name)), io.BytesIO(data))
-            for name, path in self.files.items():
+            # Files get the time of their extraction, and compilemessages replaces a .mo that is older than its .po.
+            for name, path in sorted(self.files.items(), key=lambda item: item[0].endswith(".mo")):
                 with path.open("rb") as file:
                     tar.addfile(_entry(name, path.stat().st_size, 0o755 if _is_executable(path) else 0o644), file)
 

@@ -22,7 +22,7 @@ from litefs_django.deploy.packing.import_paths import is_in_project
 from litefs_django.deploy.packing.rendering import render
 from litefs_django.deploy.packing.requirements import find_root
 from litefs_django.deploy.project import upload_access
-from litefs_django.deploy.project.loading import LoadedSettings, Loader, base_module
+from litefs_django.deploy.project.loading import PLACEHOLDER, LoadedSettings, Loader, base_module
 from litefs_django.deploy.project.project import Project
 from litefs_django.deploy.project.settings_file import SettingsFile, is_default_module
 from litefs_django.deploy.project.settings_modules import extended_by, is_complete, is_for_development, modules_for
@@ -241,7 +241,8 @@ def _database_names(loaded: LoadedSettings, console: Console) -> dict[str, str]:
             names[alias] = Path(local.get(alias) or database.get("NAME") or f"{alias}.sqlite3").name
         elif alias == "default" and alias in local:
             names[alias] = local[alias].name
-            console.note(f"Warning: the machines use SQLite like this computer, not {engine or 'a database server'}.")
+            server = engine if engine and PLACEHOLDER not in engine else "a database server"
+            console.note(f"Warning: the machines use SQLite like this computer, not {server}.")
     if not names and not any(map(site_conf.uses_litefs, own.values())):
         raise DeployError("DATABASES contains no SQLite file. litefs_django replicates only SQLite.")
     return names

@@ -27,10 +27,13 @@ _RUN = re.compile(
     (?:<<-?["']?(?P<end>\w+).*\n(?P<script>(?s:.*?))^[ \t]*(?P=end)[ \t]*$|(?P<line>.*))""",
     re.MULTILINE | re.IGNORECASE | re.VERBOSE,
 )
+_START = re.compile(r"^[ \t]*(?:CMD|ENTRYPOINT)[ \t](.*)", re.MULTILINE | re.IGNORECASE)
+_MANAGEMENT = re.compile(r"^[ \t]*(?![#;\s])(.*(?:manage\.py|django-admin) .*)", re.MULTILINE)
 _COMMAND = re.compile(r"""(?:"[^"\n]*"|'[^'\n]*'|(?!&&)[^;\n])+""")  # up to && or ; outside of quotes
 # The deploy does the work of these itself: it provides a user, directories, and the Python packages.
 _PREPARES_IMAGE = re.compile(
-    r"(set|rm|mkdir|chown|chmod|(user|group)(add|mod)|add(user|group))\b|apt(-get)? (-\S+ )*(update|upgrade|clean)\b"
+    r"(if|fi|set|rm|mkdir|chown|chmod|(user|group)(add|mod)|add(user|group))\b"
+    r"|apt(-get)? (-\S+ )*(update|upgrade|clean)\b"
     r"|(\S*python[\d.]* -m |uv |\S*/)?(pip[3x]?|poetry|pipenv|pdm|uv) (install|sync|wheel|export|config|venv)\b"
 )
 _MAX_LINES = 20  # of one file
@@ -47,14 +50,22 @@ def find_processes(project: Project) -> dict[str, list[str]]:
 
 
 def find_build_lines(project: Project) -> dict[str, list[str]]:
-    """Return the commands that build the site in each Dockerfile, by its name."""
+    """Return the commands that build or start the site in each Dockerfile, by the name of their file."""
     found = {}
     for path in _find_files(project, _DOCKERFILE):
         text = _read(path)
         # Further down, a project also has the images of its other services, such as a proxy.
         if path.parent in _top_directories(project) or re.search("python|django", text, re.IGNORECASE):
             found[project.name(path)] = [line for line in _run_commands(text) if not _PREPARES_IMAGE.match(line)]
+            found |= _find_start_lines(project, text)
     return found
+
+
+def _find_start_lines(project: Project, dockerfile: str) -> dict[str, list[str]]:
+    """Return the management commands in the files that the image starts with. Workers are often there."""
+    named = {Path(word).name for line in _START.findall(dockerfile) for word in re.findall(r"[\w./-]+\.\w+", line)}
+    files = [path for path in sorted(project.files.paths) if path.name in named and path.suffix != ".py"]
+    return {project.name(path): _MANAGEMENT.findall(_read(path)) for path in files}
 
 
 def quote(files: Mapping[str, Sequence[str]]) -> str:
@@ -77,7 +88,7 @@ def _run_commands(dockerfile: str) -> Iterator[str]:
     text = re.sub(r"\\[ \t]*\n", " ", text)
     for instruction in _RUN.finditer(text):
         for part in _COMMAND.findall(instruction["script"] or instruction["line"] or ""):
-            if command := " ".join(part.lstrip("&").split()):
+            if command := " ".join(part.lstrip("&").split()).removeprefix("then "):
                 yield command
 
 

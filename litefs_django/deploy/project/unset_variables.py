@@ -41,7 +41,7 @@ def _find_secrets(shipped: LoadedSettings, environment: Mapping[str, str]) -> li
 def _shown(name: str, value: object, secrets: Collection[str]) -> str:
     """Return a value for the terminal. A default may be a key, or be built from one of the `secrets`."""
     text = json.dumps(value, ensure_ascii=False)
-    if not value or isinstance(value, bool):
+    if not value or str(value).lower() in ("true", "false"):
         return text
     has_secret = any(json.dumps(secret, ensure_ascii=False)[1:-1] in text for secret in secrets)
     if has_secret or is_secret_name(name) or isinstance(value, dict):

@@ -41,6 +41,7 @@ class _Worker(NamedTuple):
     command: str
     pattern: str  # matches each command that does the same work
     code: str = "W107"  # or W131 for a scheduler
+    has_broker: bool = True  # False if it would connect to its default server, on localhost
 
 
 def check_workers(project: Project) -> Iterator[Finding]:
@@ -63,6 +64,12 @@ def check_workers(project: Project) -> Iterator[Finding]:
             yield Finding(code, message, hint, fix.lines)
         elif any(_UNKNOWN_APP in command for command in fix.workers):
             hint = f"Add to {project.file}, with the module that creates your Celery app for {_UNKNOWN_APP}:"
+            yield Finding(code, message, hint, fix.lines)
+        elif not all(worker.has_broker for worker in workers):
+            hint = (
+                "Celery has no broker, and the machines have none on localhost. If the site uses Celery, set "
+                f"CELERY_BROKER_URL to a server that all machines reach, and add to {project.file}:"
+            )
             yield Finding(code, message, hint, fix.lines)
         else:
             yield Finding.with_fix(code, message, f"Add to {project.file}:", fix)
@@ -188,14 +195,16 @@ def _of_celery(project: Project) -> Iterator[_Worker]:
     name, app = _find_celery_app(project) or (_UNKNOWN_APP, None)
     options = {key.lower(): value for key, value in {**loaded.values, **_options(loaded, "CELERY")}.items()}
     has_jobs = bool(settings_with_beat_entries(loaded) or (app and app.conf.beat_schedule))
-    if app is None and not has_jobs and not any(options.get(key) for key in ("celery_broker_url", "broker_url")):
+    has_broker = any(options.get(key) for key in ("celery_broker_url", "broker_url"))
+    if app is None and not has_jobs and not has_broker:
         return
+    has_broker = has_broker or bool(app and app.conf.broker_url)
     if not any(value for key, value in options.items() if key.endswith("always_eager")):
-        yield _Worker("Celery", f"celery --app={name} worker", r"celery\b.*\b(worker|multi)\b")
+        yield _Worker("Celery", f"celery --app={name} worker", r"celery\b.*\b(worker|multi)\b", has_broker=has_broker)
     if has_jobs or loaded.has_app("django_celery_beat"):
         is_chosen = any(key.endswith("beat_scheduler") for key in options)
         option = "" if is_chosen else f" --scheduler={_beat_scheduler(loaded)}"
-        yield _Worker("Celery", f"celery --app={name} beat{option}", _BEAT, "W131")
+        yield _Worker("Celery", f"celery --app={name} beat{option}", _BEAT, "W131", has_broker)
 
 
 def _beat_scheduler(loaded: LoadedSettings) -> str:

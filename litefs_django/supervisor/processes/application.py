@@ -95,7 +95,7 @@ class ApplicationProcess:
             "recover", self._config.restore, lambda: "restoring the databases if they are empty"
         )
         if child.returncode:
-            raise ProcessFailed("The restore failed.", "recover")
+            raise ProcessFailed('The check or the restore of LITEFS["BACKUP"] failed.', "recover")
 
     def migrate(self) -> Generator[str]:
         """Run litefs_migrate: it migrates on the primary and waits for the migrations on replicas."""

@@ -20,7 +20,7 @@ def test_the_reason_lasts_until_the_node_runs_well(node: Node, tmp_path: Path) -
     node.litefs["BACKUP"] = f"file://{tmp_path}/unmounted/backup"
     run_once(node, "--restore", code=1)
     _, summary, reason = path.read_text().splitlines()
-    assert summary == "The restore failed."
+    assert 'LITEFS["BACKUP"]' in summary
     assert "Is the disk mounted?" in reason
 
     del node.litefs["BACKUP"]

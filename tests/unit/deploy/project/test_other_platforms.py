@@ -54,6 +54,19 @@ def test_a_procfile_above_manage_py(tmp_path: Path) -> None:
     assert find_processes(site.project) == {"../Procfile": ["clock: python tick.py"]}
 
 
+def test_the_commands_of_a_start_script(tmp_path: Path) -> None:
+    script = "#!/bin/sh\n# ./manage.py old\n  ./manage.py sendalerts &\nexec gunicorn\n"
+    dockerfile = 'RUN if [ "$A" ]; then make; fi\nCMD ["/opt/run.sh"]'
+    site = Site(tmp_path)
+    write(tmp_path, {"docker/run.sh": script, "docker/other.sh": script, "Dockerfile": dockerfile})
+    assert find_build_lines(site.project) == {"Dockerfile": ["make"], "docker/run.sh": ["./manage.py sendalerts &"]}
+
+
+def test_a_procfile_from_powershell(tmp_path: Path) -> None:
+    (tmp_path / "Procfile").write_text("worker: work\r\n", "utf-16")
+    assert find_processes(Site(tmp_path).project) == {"Procfile": ["worker: work"]}
+
+
 def test_a_quote_is_short_and_cannot_control_the_terminal() -> None:
     assert quote({"Procfile": []}) == ""
     lines = quote({"Dockerfile": ["echo \x1b[2J" + "a " * 500] * 23}).splitlines()[1:]

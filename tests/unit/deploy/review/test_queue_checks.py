@@ -17,7 +17,7 @@ CELERY = """
 from types import SimpleNamespace
 class Celery:
     def __init__(self, **schedule):
-        self.conf = SimpleNamespace(beat_schedule=schedule)
+        self.conf = SimpleNamespace(broker_url=None, beat_schedule=schedule)
 """
 
 
@@ -153,6 +153,13 @@ def test_the_file_of_celery_beat(
     site = Site(project, **values)
     site.values["LITEFS_DEPLOY"]["WORKERS"] = [command]
     assert [found.code for found in check_beat_file(site.project)] == ["E112"] * is_refused
+
+
+@pytest.mark.parametrize("values", [{}, {"CELERY_BROKER_URL": "redis://queue.test/"}])
+def test_a_first_deploy_adds_no_celery_without_a_broker(project: Path, values: dict[str, str]) -> None:
+    (project / "queued/celery_app.py").write_text("from celery import Celery\napp = Celery()")
+    (finding,) = check_workers(Site(project, **values).project)
+    assert bool(finding.fix) == bool(values)
 
 
 def test_a_celery_app_that_is_not_found(project: Path) -> None:
