@@ -39,7 +39,7 @@ def test_refusals(project: Project, machines: Machines) -> None:
 
     machines.run(1, "systemd-run --unit=other --socket-property=ListenStream=443 sleep inf")
     assert "systemd listens on port 443" in refusal()
-    machines.run(1, "systemctl stop other.socket")
+    machines.run(1, "systemctl stop other.socket other.service")  # the check of the port has started it
 
     machines.run(1, "mkdir /etc/litefs-site; cd /etc/litefs-site; echo NODE=web1 > secrets; echo shop.test > domains")
     assert "belongs to the cluster of shop.test" in refusal()
