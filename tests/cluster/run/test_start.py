@@ -55,7 +55,8 @@ def test_supervisor_is_small(node: Node) -> None:
     node.start_and_wait()
     process = psutil.Process(node.pid)
     assert process.cmdline()[1:4] == ["-P", "-m", "litefs_django.supervisor"]
-    assert process.memory_info().rss < 38_000_000
+    # The same code takes 1.6 MB more with Python 3.15.
+    assert process.memory_info().rss < (38_000_000 if sys.version_info < (3, 15) else 39_600_000)
     assert not [mapped.path for mapped in process.memory_maps() if "_sqlite3" in mapped.path]
 
 
