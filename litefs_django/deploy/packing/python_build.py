@@ -56,7 +56,7 @@ def choose_build(uv: Uv, wanted: WantedPython) -> PythonBuild:
     if package["version"] != metadata.version("uv"):
         target = uv.directory / "uv"
         uv.pip(["install", "--requirements=-", f"--target={target}"], [*uv.options, f"uv=={package['version']}"], task)
-        program = str(next(target.glob("*/uv.exe"), target / "bin/uv"))
+        program = str(target / "bin/uv")
     variables = {name: uv.environment[name] for name in VARIABLES if name in uv.environment and "PROXY" not in name}
     build = _newest_allowed(_list_builds(program, variables), wanted)
     hashes = sorted(f"sha256:{wheel['hashes']['sha256']}" for wheel in package["wheels"])

@@ -34,11 +34,12 @@ from litefs_django.deploy.packing.pip_format import (
 )
 from litefs_django.deploy.packing.python_build import PythonBuild
 from litefs_django.deploy.packing.uv_runner import Conflict, Uv
+from litefs_django.system.extras import REQUIREMENTS
 from litefs_django.system.tested_versions import FIRST_UNTESTED
 
 SERVER_LIMITS = tuple(f"{name}<{FIRST_UNTESTED[name]}" for name in ("gunicorn", "uvicorn", "uvicorn-worker"))
-_WSGI_SERVER = ("gunicorn>=27",)
-_ASGI_SERVER = (*_WSGI_SERVER, "uvicorn[standard]>=0.23", "uvicorn-worker>=0.2")
+_WSGI_SERVER = (REQUIREMENTS["gunicorn"],)
+_ASGI_SERVER = (*_WSGI_SERVER, "uvicorn[standard]>=0.23", REQUIREMENTS["uvicorn_worker"])
 # All machines. uv writes this marker in the same order.
 _LINUX = "implementation_name == 'cpython' and platform_python_implementation == 'CPython' and sys_platform == 'linux'"
 _COMPILER = ("gcc", "libc6-dev")
@@ -127,7 +128,7 @@ class Resolver:
         self._requirements = uv.requirements
         self._python = python
         self._architectures = sorted(architectures)
-        self._machines = "python_full_version == '{}.{}.*' and ".format(*Version(python.version).release) + _LINUX
+        self._machines = f"python_full_version == '{python.minor}.*' and {_LINUX}"
         self._output = uv.directory / "pylock.toml"
 
     def resolve(self, extras: Collection[str], *, is_asgi: bool, deployed: str = "") -> Resolution:

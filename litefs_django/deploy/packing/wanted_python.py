@@ -38,10 +38,10 @@ class WantedPython:
 def find_wanted_python(project: Path) -> WantedPython:
     """Take .python-version, or else this computer's version as far as pyproject.toml allows it. Raise DeployError."""
     pyproject = Pyproject(choose(project)[0])
-    allowed = _read_allowed(pyproject)
+    allowed = required = _read_allowed(pyproject)
     path, request = _read_pin(project)
     if request.startswith(("<", ">", "=", "~")):
-        allowed &= _parse_range(request, path)
+        allowed = required & _parse_range(request, path)
     if found := _PIN.fullmatch(request):
         version = Version(found["version"])
         minor = f"{version.major}.{version.minor}"
@@ -53,7 +53,7 @@ def find_wanted_python(project: Path) -> WantedPython:
         return WantedPython(minor=minor, patches=patches, source=PIN_FILE)
     if _admits(allowed, _this_computer()):
         return WantedPython(minor=_this_computer(), patches=allowed, source="this computer")
-    source = path if _admits(_read_allowed(pyproject), _this_computer()) else pyproject.path
+    source = path if _admits(required, _this_computer()) else pyproject.path
     for number in _MINORS:
         if _admits(allowed, f"3.{number}"):
             return WantedPython(minor=f"3.{number}", patches=allowed, source=source.name)
