@@ -15,9 +15,9 @@ from functools import partial
 from tests.benchmarks.operations_figures import Figures, Size, select_texts
 from tests.support.machine import wait_until
 from tests.system.deploy.conftest import new_machines, start_services
+from tests.system.deploy.guestbook import FIRST, primary, wait_for_problems
 from tests.system.deploy.machines import Machines, cached_wheels
-from tests.system.deploy.project import Project, request
-from tests.system.deploy.saved_site import FIRST, MODELS, primary, wait_for_problems
+from tests.system.deploy.project import MODELS, Project, request
 
 DEAD_MACHINE = "litefs_deploy status with a dead machine, s"
 MIGRATION = "litefs_deploy with a hold"

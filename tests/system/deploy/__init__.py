@@ -1,3 +1,4 @@
 import pytest
 
-pytest.register_assert_rewrite("tests.system.deploy.saved_site")
+for name in ("balancer", "dns", "guestbook", "refusals", "updates"):
+    pytest.register_assert_rewrite(f"{__name__}.{name}")

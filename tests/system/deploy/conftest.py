@@ -8,11 +8,7 @@ from pathlib import Path
 import django
 import pytest
 
-from litefs_django.deploy.packing.own_package import make_wheel
-from tests.support.machine import litefs
 from tests.support.requirements import require, require_program
-from tests.system.deploy import saved_site
-from tests.system.deploy.cache import built_today
 from tests.system.deploy.machines import (
     FOR_A_SITE,
     PROGRAMS,
@@ -28,13 +24,6 @@ from tests.system.deploy.project import DOMAIN, Project, start_pebble, start_rec
 LOG = (
     "journalctl -u 'litefs-site*' -u caddy -o short-precise | grep -v 'health\\|readiness' | tail -n 200 | cut -c 8-330"
 )
-
-
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """CI runs other stages beside the first tests, which need only one core."""
-    items.sort(
-        key=lambda item: not item.name.startswith(("test_loss_of_all_machines", "test_upgrade_from", "test_a_new_uv"))
-    )
 
 
 @pytest.fixture(scope="session")
@@ -110,33 +99,3 @@ def project(machines: Machines, wheels: Path) -> Project:
     created = Project(machines)
     created.create()
     return created
-
-
-@pytest.fixture
-def saved_disks(wheels: Path) -> Path:
-    """The site is deployed again after each change of the package, or of the code that sets the site up."""
-
-    def deploy_and_save(directory: Path) -> None:
-        with new_machines(13) as machines:
-            start_services(machines, wheels)
-            project = Project(machines)
-            project.create()
-            machines.boot(1, 2, 3)
-            saved_site.add_data_and_secrets(project)
-            saved_site.deploy_first(project, machines, *saved_site.FIRST)
-            saved_site.save(machines, directory / "disks.tar")
-
-    modules = ("conftest.py", "machines.py", "project.py", "saved_site.py")
-    sources = [Path(__file__).with_name(name).read_text() for name in modules]
-    # The disks hold only the differences from their images, so they do not fit a rebuilt image.
-    builds = [path.stat().st_mtime_ns for path in (litefs(), image(13), image_with_packages(13))]
-    inputs = (make_wheel(), wheels, sources, builds, sys.version, django.__version__)
-    return built_today("site", inputs, deploy_and_save) / "disks.tar"
-
-
-@pytest.fixture
-def deployed(saved_disks: Path, machines: Machines, wheels: Path) -> Project:
-    """A project whose first release is on the disks of three machines with Debian 13. Begin with turn_on(machines)."""
-    start_services(machines, wheels)
-    saved_site.load(machines, saved_disks)
-    return Project(machines)

@@ -185,6 +185,7 @@ class Machines(CleanedUp):
         self._stack = ExitStack()
         self.caddy_repository = directory / "caddy-repository"  # exists once a machine has booted
         self.running: dict[int, ExitStack] = {}
+        self.servers: dict[str, subprocess.Popen[bytes]] = {}
         self._networks: dict[int, int] = {}
         self.builders = {1}  # the machines that build PySyncObj; a wheel saves the others some seconds
         self.has_ipv6 = False  # for the machines that boot from now on
@@ -242,11 +243,12 @@ class Machines(CleanedUp):
         return self.enter(self._networks[number])
 
     def start_on_computer(self, command: Sequence[str | Path], log: str) -> subprocess.Popen[bytes]:
-        """Run a server until the end."""
+        """Run a server until the end. `servers` has it under the name of its log."""
         with (self.directory / log).open("w") as output:
             process = subprocess.Popen([*self.enter(self.computer), *command], stdout=output, stderr=output)
         self._stack.callback(process.wait)
         self._stack.callback(process.kill)
+        self.servers[log] = process
         return process
 
     def set_hosts(self, records: dict[str, Sequence[int]]) -> None:

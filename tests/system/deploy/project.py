@@ -27,6 +27,9 @@ from tests.support.network import enter_namespace
 from tests.system.deploy.machines import COMPUTER, Machines, address, python_mirror, run
 
 DOMAIN = "guestbook.test"
+MODELS = "guestbook/models.py"
+URLS = "mysite/urls.py"
+SETTINGS = "litefs_settings.py"
 BY_NAME = 0  # in place of a machine's number: any one that the domain points to
 
 _ASKS_ON_A_BUSY_MACHINE = "they get the status 503, and nothing is saved.\nContinue? [y/N] "
@@ -46,7 +49,7 @@ async def application(scope, receive, send, site=application):
 """
 
 _FILES = {
-    "guestbook/models.py": """
+    MODELS: """
         from django.db import models
 
         class Entry(models.Model):
@@ -55,7 +58,7 @@ _FILES = {
             title = models.TextField(default="")
             picture = models.FileField(blank=True)
         """,
-    "mysite/urls.py": """
+    URLS: """
         import os
         from django.contrib import admin
         from django.http import JsonResponse
@@ -198,10 +201,7 @@ class Project:
     def next_release(self) -> int:
         """Change the number in the responses."""
         self.release += 1
-        self.write(
-            "mysite/urls.py",
-            re.sub(r"RELEASE = \d+", f"RELEASE = {self.release}", (self.path / "mysite/urls.py").read_text()),
-        )
+        self.write(URLS, re.sub(r"RELEASE = \d+", f"RELEASE = {self.release}", (self.path / URLS).read_text()))
         return self.release
 
     def start(self, *arguments: str) -> subprocess.Popen[str]:
@@ -256,6 +256,24 @@ class Project:
 
     def deploy(self, *arguments: str, answers: str = "", code: int | None = 0) -> str:
         return self.manage("litefs_deploy", *arguments, answers=answers, code=code)
+
+    def deploy_healthy(self, *arguments: str, answers: str = "") -> str:
+        """Run litefs_deploy, which must end with its verdict that the site is healthy."""
+        output = self.deploy(*arguments, answers=answers)
+        assert output.endswith("Healthy.\n"), output
+        return output
+
+    def write_first_settings(self, *arguments: str) -> None:
+        """Save the litefs_settings.py that a dry run of this first deploy shows."""
+        printed = self.deploy(*arguments, "--dry-run", "--verbosity=2")
+        self.write(SETTINGS, printed.split(f"==> {SETTINGS} <==\n")[1].split("\n==> ")[0])
+
+    def add_column(self, name: str, *, is_nullable: bool = False) -> str:
+        """Add a field and its migration. Return the migration's file. Only a nullable field lets the old code serve."""
+        self.append(MODELS, f"    {name} = models.IntegerField({'null=True' if is_nullable else 'default=3'})")
+        self.manage("makemigrations", f"--name={name}")
+        (path,) = self.path.glob(f"guestbook/migrations/*_{name}.py")
+        return str(path.relative_to(self.path))
 
 
 @cache

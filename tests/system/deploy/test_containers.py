@@ -1,4 +1,4 @@
-"""The files and commands of docs/howto/containers.md, with a real Docker and a real API server of Kubernetes."""
+"""The files and commands of docs/howto/containers.md, with a real Docker."""
 
 import os
 import re
@@ -18,6 +18,8 @@ from tests.support.markdown import code_after
 from tests.support.python_builds import VERSIONS, archive
 from tests.system.deploy.cache import built_today
 from tests.system.deploy.machines import COMPUTER, Machines, debian_mirror, run
+from tests.system.deploy.project import Project
+from tests.system.deploy.story import tell
 
 pytestmark = pytest.mark.exhaustive
 
@@ -103,7 +105,11 @@ def docker(can_boot: None) -> Iterator[Machines]:
         print(machines.ssh(1, "docker ps -a; for id in $(docker ps -aq); do docker logs --tail 25 $id; done").stdout)
 
 
-def test_compose_with_a_rolling_update(docker: Machines) -> None:
+def test_containers(docker: Machines) -> None:
+    tell(Project(docker), update_a_cluster_with_compose, run_single_containers)
+
+
+def update_a_cluster_with_compose(project: Project, docker: Machines) -> None:
     names = run("git", "ls-files", "--cached", "--others", "--exclude-standard", cwd=ROOT).splitlines()
     files = [name for name in names if (ROOT / name).exists() and not name.startswith(("tests", "docs"))]
     with subprocess.Popen(["tar", "--create", *files], cwd=ROOT, stdout=subprocess.PIPE) as tar:
@@ -122,9 +128,10 @@ def test_compose_with_a_rolling_update(docker: Machines) -> None:
     assert "All nodes have all migrations." in docker.run(1, f"{manage} litefs_migrate --check")
     assert "[X] 0004_added" in docker.run(1, f"{manage} showmigrations board")
     wait_until(lambda: docker.ssh(1, f"{manage} litefs_status").returncode == 0, "the cluster is healthy")
+    docker.run(1, f"{compose}docker compose down")
 
 
-def test_docker_run(docker: Machines) -> None:
+def run_single_containers(project: Project, docker: Machines) -> None:
     (docker.wheels / "own").mkdir()  # pip does not find it there by its name
     (docker.wheels / "own" / WHEEL_NAME).write_bytes(make_wheel())
     (docker.wheels / "litefs").symlink_to(litefs())
@@ -179,29 +186,3 @@ def test_docker_run(docker: Machines) -> None:
     docker.run(1, start.replace("--volume litefs:/var/lib/litefs", "--env UNBOUND=1"))
     wait_for_log("mysite", "'/var/lib/litefs' is on no volume")
     wait_for_log("mysite", 'set LITEFS["BIND_ADDRESS"]')
-
-
-_API_SERVER = """
-ip link set lo up
-trap 'kill -9 $(jobs -p)' EXIT
-openssl genrsa -out key 2048
-echo test,test,1,system:masters > tokens
-etcd --data-dir etcd &> etcd.log &
-kube-apiserver --etcd-servers http://127.0.0.1:2379 --cert-dir . --bind-address 127.0.0.1 \\
-    --advertise-address 127.0.0.1 --endpoint-reconciler-type none --service-cluster-ip-range 10.96.0.0/24 \\
-    --allow-privileged --token-auth-file tokens --service-account-issuer test --service-account-key-file key \\
-    --service-account-signing-key-file key &> server.log &
-ask() {
-    kubectl --kubeconfig /dev/null --cache-dir cache --server https://127.0.0.1:6443 --token test \\
-        --certificate-authority apiserver.crt "$@"
-}
-until ask get namespace default &> /dev/null || ((SECONDS > 120)); do sleep 1; done
-ask apply --dry-run=server --validate=strict --filename "$0"
-"""
-
-
-def test_kubernetes_accepts_the_manifest(can_boot: None, tmp_path: Path) -> None:
-    programs = ":".join(str(conda_package(each)) for each in ("etcd", "kubernetes-client", "kubernetes-server"))
-    manifest = ROOT / "docs/howto/containers/kubernetes.yaml"
-    output = run("unshare", "--net", "bash", "-ec", f"PATH={programs}:$PATH{_API_SERVER}", manifest, cwd=tmp_path)
-    assert output.count("created (server dry run)") == 4

@@ -1,4 +1,4 @@
-"""A project from "wagtail start", with its data, and with no change but the app."""
+"""A project from "wagtail start", with its data, on a bare Debian 12 that later becomes Debian 13."""
 
 import json
 import shutil
@@ -8,14 +8,23 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.deploy.machines import Machines, cached_wheels, run
-from tests.system.deploy.project import DOMAIN, Project, request
+from tests.support.machine import wait_until
+from tests.system.deploy.machines import (
+    SYSTEM,
+    Machines,
+    cached_wheels,
+    debian_mirror,
+    run,
+)
+from tests.system.deploy.project import DOMAIN, SETTINGS, Project, request
+from tests.system.deploy.story import tell
 
 CACHES = {"default": {"BACKEND": "django.core.cache.backends.db.DatabaseCache", "LOCATION": "cache"}}
 ON_THE_MACHINE = """
 from django.core.cache import cache
 image = Image.objects.get()
-assert cache.add("a", 1)
+cache.set("a", 1)
+assert cache.get("a") == 1
 assert open(image.file.path, "rb").read() == image.file.open().read()
 print(image.get_rendition("width-10").url, image.get_rendition("width-5").url)
 """
@@ -37,33 +46,47 @@ print(json.dumps({public.url: 200, private.url: 302} | dict.fromkeys(unsigned, 4
 
 
 @pytest.mark.exhaustive
-def test_shown_images_are_readable_and_documents_private(project: Project, machines: Machines, debian: int) -> None:
-    requirements = [f"{name}=={metadata.version(name)}" for name in ("django", "wagtail")]
-    shutil.copytree(cached_wheels(*requirements, debian=debian), machines.wheels, dirs_exist_ok=True)
+@pytest.mark.parametrize("debian", [12])
+def test_wagtail(project: Project, machines: Machines) -> None:
     site = Project(machines, "cms")
-    run(
-        "env",
-        "-u",
-        "DJANGO_SETTINGS_MODULE",
-        Path(sys.executable).with_name("wagtail"),
-        "start",
-        "cms",
-        cwd=machines.directory,
-    )
+    wagtail = Path(sys.executable).with_name("wagtail")
+    run("env", "-u", "DJANGO_SETTINGS_MODULE", wagtail, "start", "cms", cwd=machines.directory)
     shutil.copytree(project.path / "litefs_deploy", site.path / "litefs_deploy")
+    tell(site, deploy_images_and_documents, upgrade_debian)
+
+
+def deploy_images_and_documents(site: Project, machines: Machines) -> None:
+    """Images that the site shows are readable, and documents stay private."""
+    requirements = [f"{name}=={metadata.version(name)}" for name in ("django", "wagtail")]
+    shutil.copytree(cached_wheels(*requirements, debian=12), machines.wheels, dirs_exist_ok=True)
     site.write("requirements.txt", "\n".join(requirements))
     site.append("cms/settings/base.py", 'INSTALLED_APPS += ["litefs_django"]')
     site.append("cms/settings/production.py", f"CACHES = {CACHES!r}")
     site.manage("migrate", "--verbosity=0")
     statuses = json.loads(site.manage("shell", f"--command={CONTENT}").splitlines()[-1])
     machines.set_hosts({DOMAIN: [1]})
-    machines.preinstall()
+    machines.builders.clear()
     machines.boot(1)
 
-    output = site.deploy(DOMAIN, "root@10.0.0.1", answers="y\n")
-    assert "extend cms.settings.production" in output
+    output = site.deploy_healthy(DOMAIN, "admin@10.0.0.1", answers="y\n")
+    assert "cms.settings.production" in (site.path / SETTINGS).read_text()
     assert "Wagtail's full URLs lead to http://localhost, its default site" in output
-    assert output.endswith("Healthy.\n")
     assert {url: request(machines, 1, url)[0] for url in statuses} == statuses
+    check_the_images(site, machines)
+
+
+def check_the_images(site: Project, machines: Machines) -> None:
     urls = site.deploy("manage", "shell", f"--command={ON_THE_MACHINE}").splitlines()[-1].split()
     assert [request(machines, 1, url)[0] for url in urls] == [200, 200]
+
+
+def upgrade_debian(site: Project, machines: Machines) -> None:
+    """The site has its own Python, so it needs no deploy."""
+    packages = ("python3-venv", "curl", "caddy", "?priority(required)", "?priority(important)", *SYSTEM)
+    shutil.copytree(debian_mirror("python", *packages, debian=13), machines.wheels / "13")
+    machines.run(1, "echo 'deb [trusted=yes] file:/mirror/wheels/13 ./' > /etc/apt/sources.list; apt-get update")
+    machines.run(1, "DEBIAN_FRONTEND=noninteractive apt-get full-upgrade --yes -o Dpkg::Options::=--force-confold")
+    machines.run(1, "systemctl restart litefs-site")
+    wait_until(lambda: request(machines, 1)[0] == 200, "it serves without a deploy")
+    check_the_images(site, machines)
+    site.deploy_healthy()

@@ -1,6 +1,5 @@
-"""Three machines keep their records in BIND, through the loss of each of them and of the name server."""
+"""Steps of test_first_year.py: the machines keep their records in BIND, whichever of them fails."""
 
-import json
 import re
 import signal
 import subprocess
@@ -9,14 +8,12 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-import pytest
-
 from tests.support.machine import wait_until
 from tests.support.name_server import SECRET, TOKEN, named_command
 from tests.support.verdicts import check_duration
+from tests.system.deploy.guestbook import ALL, FIRST, add_data_and_secrets, page, primary, wait_for_problems
 from tests.system.deploy.machines import COMPUTER, Machines, address, address6, run
-from tests.system.deploy.project import DOMAIN, Project, alert_variables, request
-from tests.system.deploy.saved_site import FIRST, primary, turn_on, wait_for_problems
+from tests.system.deploy.project import DOMAIN, SETTINGS, Project, request
 
 WWW = f"www.{DOMAIN}"
 OLD_SITE = '@ A 10.0.0.99\n@ TXT "kept"\nwww CNAME @\nmail A 10.0.0.98'
@@ -59,59 +56,34 @@ def dropping(machines: Machines, number: int, packets: str) -> Iterator[None]:
     machines.run(number, "nft delete table inet t")
 
 
-def start_name_server(machines: Machines) -> subprocess.Popen[bytes]:
+def start_name_server(machines: Machines) -> None:
     machines.has_ipv6 = True
     machines.set_hosts({})
-    named = machines.start_on_computer(
-        named_command(machines.directory / "bind", DOMAIN, OLD_SITE, COMPUTER), "named.log"
-    )
+    machines.start_on_computer(named_command(machines.directory / "bind", DOMAIN, OLD_SITE, COMPUTER), "named.log")
     wait_until(lambda: records(machines), "BIND answers", context=(machines.directory / "named.log").read_text)
-    return named
 
 
-@pytest.mark.exhaustive
-def test_records(deployed: Project, machines: Machines) -> None:
-    start_name_server(machines)
-    turn_on(machines)
-    deployed.append(".env.production", f"LITEFS_DNS_AUTH_TOKEN={TOKEN}\nLITEFS_DNS_DDNS_SERVER={COMPUTER}")
-    deployed.append("litefs_settings.py", 'LITEFS_DEPLOY["DNS"] = "ddns"')
-    deployed.replace("litefs_settings.py", f'["{DOMAIN}"]', f'["{DOMAIN}", "{WWW}"]')
-    hand_over(deployed, machines)
-    lose_the_primary(machines)
-
-
-@pytest.mark.exhaustive
-def test_first_deploy_and_further_failures(project: Project, machines: Machines) -> None:
-    named = start_name_server(machines)
-    deploy_first(project, machines)
-    lost = lose_the_primary(machines)
-    return_and_get_a_certificate(machines, lost)
-    cut_off = partition(machines, named)
-    replace_a_machine(project, machines, cut_off)
-
-
-def deploy_first(project: Project, machines: Machines) -> None:
+def hand_over_the_domain(project: Project, machines: Machines) -> None:
+    """The first deploy. The domain still points to the old site."""
     machines.preinstall()
-    machines.boot(1, 2, 3)
-    variables = f"LITEFS_DNS_DDNS_SERVER={COMPUTER}\n{alert_variables('dns')}"
-    project.write(".env.production", f"LITEFS_DNS_AUTH_TOKEN={TOKEN.replace('site', 'typo')}\n{variables}")
-    arguments = (*FIRST, "--dns=ddns", "--no-copy-data")
+    start_name_server(machines)
+    machines.boot(*ALL)
+    add_data_and_secrets(project)
+    server = f"LITEFS_DNS_DDNS_SERVER={COMPUTER}\n"
+    project.write(".env.production", f"LITEFS_DNS_AUTH_TOKEN={TOKEN.replace('site', 'typo')}\n{server}")
+    arguments = (*FIRST, "--dns=ddns", "--copy-data")
     assert f"Cannot read the records of {DOMAIN} at ddns: " in project.deploy(*arguments, code=1)
-    project.write(".env.production", f"LITEFS_DNS_AUTH_TOKEN={TOKEN}\n{variables}")
-    settings = project.deploy(*arguments, "--dry-run", "--verbosity=2").partition("==> litefs_settings.py <==\n")[2]
-    project.write("litefs_settings.py", settings.partition("\n==> ")[0])
-    project.replace("litefs_settings.py", f'["{DOMAIN}"]', f'["{DOMAIN}", "{WWW}"]')
+    project.write(".env.production", f"LITEFS_DNS_AUTH_TOKEN={TOKEN}\n{server}")
+    project.write_first_settings(*arguments)
+    project.replace(SETTINGS, f'["{DOMAIN}"]', f'["{DOMAIN}", "{WWW}"]')
+    project.append(SETTINGS, 'LITEFS_DEPLOY["DNS_TTL"] = 2')  # commands wait that long before they stop a machine
 
-    output = project.deploy("--no-copy-data", answers="n\n", code=1)
+    output = project.deploy("--copy-data", answers="n\n", code=1)
     for line in ("remove  A 10.0.0.99", f"remove  CNAME {DOMAIN}.", "create  A 10.0.0.2", "create  AAAA fd00::3"):
         assert f"\n  {line}\n" in output
     assert records(machines) == {"10.0.0.99"}
-    hand_over(project, machines, "--no-copy-data")
 
-
-def hand_over(project: Project, machines: Machines, *options: str) -> None:
-    output = project.deploy(*options, answers="y\n")
-    assert output.endswith("Healthy.\n")
+    output = project.deploy_healthy("--copy-data", answers="y\n")
     assert f"Testing the DNS provider with a temporary name in {DOMAIN}" in output
     assert "W115" not in output
     assert records(machines) == records(machines, WWW) == addresses(1, 2, 3)
@@ -126,7 +98,7 @@ def hand_over(project: Project, machines: Machines, *options: str) -> None:
     assert machines.ssh(1, f"zgrep -qF '{SECRET}' /srv/litefs-site/current/archive.tar.gz").returncode == 1
 
 
-def lose_the_primary(machines: Machines) -> int:
+def lose_the_primary(project: Project, machines: Machines) -> None:
     lost = primary(machines)
     began = time.monotonic()
     machines.cut_power(lost)
@@ -134,12 +106,12 @@ def lose_the_primary(machines: Machines) -> int:
     print(f"The records changed {time.monotonic() - began:.1f} s after the power cut.")
     check_duration(time.monotonic() - began, below=30)
     visit_by_name(machines)
-    return lost
 
 
-def return_and_get_a_certificate(machines: Machines, lost: int) -> None:
+def return_and_get_a_certificate(project: Project, machines: Machines) -> None:
     """While one machine is dead, another one is out of the records, and gets new certificates."""
     kept, hidden = machines.running
+    (lost,) = set(ALL) - {kept, hidden}
     storage = "/var/lib/caddy/.local/share/caddy"
     serials = f"cat {storage}/certificates/*/*/*.crt | sha256sum"
     with dropping(machines, hidden, "tcp dport { 80, 443 }"):
@@ -157,10 +129,11 @@ def return_and_get_a_certificate(machines: Machines, lost: int) -> None:
     wait_for_records(machines, 1, 2, 3)
 
 
-def partition(machines: Machines, named: subprocess.Popen[bytes]) -> int:
+def cut_the_primary_off(project: Project, machines: Machines) -> None:
     """The primary loses the other machines, but not its visitors or the name server. At first, that hangs."""
+    named = machines.servers["named.log"]
     cut_off = primary(machines)
-    others = [number for number in (1, 2, 3) if number != cut_off]
+    others = [number for number in ALL if number != cut_off]
     logged = len((machines.directory / "named.log").read_text())
     with dropping(machines, cut_off, "tcp dport { 20204, 20205 } drop; tcp sport { 20204, 20205 }"):
         named.send_signal(signal.SIGSTOP)
@@ -183,18 +156,15 @@ def partition(machines: Machines, named: subprocess.Popen[bytes]) -> int:
     senders = set(re.findall(r" (\S+)#\d+/key site: updating zone .*deleting", updates))
     assert senders <= {"127.0.0.1", *map(address, others)}
     assert len(senders) > 1
-    return cut_off
 
 
-def replace_a_machine(project: Project, machines: Machines, old: int) -> None:
+def replace_a_machine(project: Project, machines: Machines) -> None:
     """This computer lacks the token."""
-    machines.cut_power(old)
-    machines.boot(4)
-    project.replace("litefs_settings.py", address(old), address(4))
+    machines.cut_power(3)
+    machines.boot(5)
+    project.replace(SETTINGS, address(3), address(5))
     (project.path / ".env.production").unlink()
-    output = project.deploy("replace", f"web{old}")
-    assert output.endswith("Healthy.\n")
-    assert "DNS records of" not in output
-    assert records(machines) == records(machines, WWW) == addresses(*machines.running)
-    assert json.loads(request(machines, 4)[1])["entry"] == f"web{old}"
+    assert "DNS records of" not in project.deploy_healthy("replace", "web3")
+    assert records(machines) == records(machines, WWW) == addresses(1, 2, 5)
+    assert page(machines, 5)["entry"] == "web3"
     visit_by_name(machines)

@@ -1,25 +1,20 @@
-"""Caddy from its own repository, and the updates that a machine installs by itself."""
+"""Steps of test_one_machine.py: Caddy from its own repository, and the updates that a machine installs by itself."""
 
 from pathlib import Path
 
-import pytest
-
 from tests.support.caddy import CADDY_VERSION
 from tests.system.deploy import caddy_repository
+from tests.system.deploy.guestbook import node_process, releases
 from tests.system.deploy.machines import Machines
 from tests.system.deploy.project import DOMAIN, Project, count_certificates, request
-from tests.system.deploy.saved_site import BROKEN_EXPORT, URLS, page
 
-pytestmark = pytest.mark.exhaustive
-
-FIRST = (DOMAIN, "root@10.0.0.1", "--no-copy-data")
+FIRST = (DOMAIN, "admin@10.0.0.1", "--backup=file:///backup", "--copy-data", "--noinput")
 UPDATE = "systemctl start litefs-updates || { journalctl -u litefs-updates -n 50; false; }"
 MAJOR, MINOR, PATCH = map(int, CADDY_VERSION.split("."))
 EARLIER = f"{MAJOR}.{MINOR}.0"
 LATER, UNFIT, LAST = (f"{MAJOR}.{MINOR}.{PATCH + step}" for step in (1, 2, 3))
 NEXT_MINOR = f"{MAJOR}.{MINOR + 1}.0"
 INSTALLED_CADDY = "dpkg-query --show --showformat='${Version}' caddy"
-NODE = "systemctl show --property=MainPID litefs-site"
 # Publishes version $1 of a package with the program $2, as Debian's security team would.
 SECURITY_UPDATE = """
 publish() {
@@ -41,30 +36,22 @@ def needs_reboot(machines: Machines) -> bool:
     return machines.ssh(1, "test -e /run/reboot-required").returncode == 0
 
 
-@pytest.mark.parametrize("more_debs", [["unattended-upgrades"]])
-def test_updates(project: Project, machines: Machines) -> None:
-    machines.set_hosts({DOMAIN: [1]})
-    machines.builders.clear()
-    machines.boot(1)
-    project.append(URLS, BROKEN_EXPORT)
-    refuse_a_repository_without_signature(project, machines)
-    assert project.deploy(*FIRST).endswith("Healthy.\n")
-    assert "IncompleteRead" in request(machines, 1, "/export/")[1]
-    replace_an_earlier_caddy(project, machines)
+def let_the_machine_update_itself(project: Project, machines: Machines) -> None:
     machines.run(1, "touch /run/allow-updates; systemctl start litefs-updates.timer")
     assert "02:30:00 UTC" in machines.run(1, "systemctl list-timers litefs-updates.timer")
-
-    node = machines.run(1, NODE)
+    node = node_process(machines, 1)
     update_the_system(machines)
     update_caddy(machines)
-    assert machines.run(1, NODE) == node
+    assert node_process(machines, 1) == node
     assert count_certificates(machines) == 1
 
+
+def reboot_for_the_updates(project: Project, machines: Machines) -> None:
     assert "upgrade-os" in project.deploy("status")
-    assert "does not load" in project.deploy("upgrade-os", answers="y\n", code=1)
+    assert UNFIT in project.deploy("upgrade-os", answers="y\n", code=1)
     caddy_repository.publish(machines.caddy_repository, caddy_repository.package(LAST))
-    output = project.deploy("upgrade-os", answers="y\n")
-    assert "Updated and rebooted: web1." in output
+    project.deploy("upgrade-os", answers="y\n")
+    assert not needs_reboot(machines)
     assert machines.run(1, INSTALLED_CADDY) == LAST
     assert "upgrade-os" not in project.deploy("status")
 
@@ -104,11 +91,12 @@ def replace_an_earlier_caddy(project: Project, machines: Machines) -> None:
     """The repository also offers an untested one."""
     caddy_repository.publish(machines.caddy_repository, caddy_repository.package(NEXT_MINOR))
     install_earlier_caddy(machines)
+    running = project.release
     project.next_release()
     assert "Updating Caddy on web1" in project.deploy()
     assert machines.run(1, INSTALLED_CADDY) == CADDY_VERSION
     assert "Caddy" not in project.deploy("rollback")
-    assert page(machines, 1)["release"] == 1
+    assert releases(machines) == {running}
 
 
 def update_caddy(machines: Machines) -> None:

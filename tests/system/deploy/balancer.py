@@ -1,22 +1,17 @@
-"""Three machines behind HAProxy, which stands for a provider's load balancer, and Prometheus beside it."""
+"""Steps of test_bad_luck.py: HAProxy stands for a provider's load balancer, and Prometheus watches the machines."""
 
 import json
 import subprocess
 
-import pytest
-
 from tests.support.machine import ROOT, wait_until
 from tests.support.requirements import require_program
+from tests.system.deploy.guestbook import ALL, METRICS_TOKEN, page, primary
 from tests.system.deploy.machines import COMPUTER, Machines, address, run
-from tests.system.deploy.project import DOMAIN, Project, request, visitors
-from tests.system.deploy.saved_site import FIRST, METRICS_TOKEN, page, primary, turn_on
-
-pytestmark = pytest.mark.exhaustive
+from tests.system.deploy.project import DOMAIN, SETTINGS, Project, request, visitors
 
 # The first connects to port 443 without a name in the handshake, the second to port 80.
 ENCRYPTING = 101
 PLAIN = 102
-SETTINGS = "litefs_settings.py"
 
 
 def start_haproxy(machines: Machines) -> None:
@@ -34,11 +29,11 @@ def start_haproxy(machines: Machines) -> None:
     for number, target in ((ENCRYPTING, "443 ssl verify none"), (PLAIN, "80")):
         own = address(number)
         run(*computer, "ip", "address", "add", f"{own}/24", "dev", "switch")
-        servers = [f"server web{it} {address(it)}:{target} source {own} check inter 1s rise 1" for it in (1, 2, 3)]
+        servers = [f"server web{it} {address(it)}:{target} source {own} check inter 1s rise 1" for it in ALL]
         lines += [f"listen https{number}", f"bind {own}:443 ssl crt {directory}/balancer.pem", *servers]
         lines += ["http-request set-header X-Forwarded-Proto https"]
     lines += ["listen http", f"bind {address(ENCRYPTING)}:80"]
-    lines += [f"server web{number} {address(number)}:80 check inter 1s rise 1" for number in (1, 2, 3)]
+    lines += [f"server web{number} {address(number)}:80 check inter 1s rise 1" for number in ALL]
     (directory / "haproxy.cfg").write_text("\n".join([*lines, ""]))
     machines.start_on_computer(["haproxy", "-db", "-f", directory / "haproxy.cfg"], "haproxy.log")
 
@@ -60,44 +55,40 @@ def scraped(machines: Machines, metric: str) -> dict[int, str]:
     return {int(it["metric"]["instance"].split(":")[0][-1]): it["value"][1] for it in json.loads(output or "[]")}
 
 
-def test_first_deploy(project: Project, machines: Machines) -> None:
-    """The authority's challenges pass through the balancer."""
-    machines.preinstall()
-    machines.boot(1, 2, 3)
-    machines.set_hosts({DOMAIN: [ENCRYPTING]})
-    start_haproxy(machines)
-    assert project.deploy(*FIRST, "--balancer", "--no-copy-data").endswith("Healthy.\n")
-    assert page(machines, ENCRYPTING)["client"] == address(ENCRYPTING)
-
-
-def test_balancer(deployed: Project, machines: Machines) -> None:
-    start_haproxy(machines)
-    turn_on(machines)
-    wait_until(lambda: request(machines, ENCRYPTING)[0] == 200, "the balancer has found a machine")
+def trust_the_balancer(project: Project, machines: Machines) -> None:
     assert page(machines, ENCRYPTING)["client"] == address(ENCRYPTING)
     machines.set_hosts({DOMAIN: [PLAIN]})
-    deployed.append(SETTINGS, 'LITEFS_DEPLOY["BALANCER"] = True')
-    assert "the balancer: https://guestbook.test/ redirects in a loop. A proxy" in deployed.deploy("status", code=1)
+    assert f"https://{DOMAIN}/ redirects in a loop" in project.deploy("status", code=1)
 
-    deployed.append(SETTINGS, 'LITEFS_DEPLOY["TRUSTED_PROXIES"] = ["10.0.0.101", "10.0.0.102/31"]')
-    deployed.append("guestbook/models.py", "    stars = models.IntegerField(default=3)")
-    deployed.manage("makemigrations")
-    with visitors(machines, ENCRYPTING) as visits:
-        assert deployed.deploy().endswith("Healthy.\n")
+    project.append(SETTINGS, 'LITEFS_DEPLOY["TRUSTED_PROXIES"] = ["10.0.0.101", "10.0.0.102/31"]')
+    project.add_column("stars")
+    with visitors(machines, ENCRYPTING, ENCRYPTING) as visits:
+        project.deploy_healthy()
     assert visits.failures == []
     for number in (1, *[ENCRYPTING, PLAIN] * 3):  # each request has a forged X-Forwarded-For
         assert page(machines, number)["client"] == COMPUTER
         assert json.loads(request(machines, number, text="forwarded")[1])["client"] == COMPUTER
 
+
+def lose_a_replica(project: Project, machines: Machines) -> None:
+    """First its node stops, and then it loses power. Prometheus watches."""
     start_prometheus(machines)
     first = primary(machines)
-    roles = {number: str(int(number == first)) for number in (1, 2, 3)}
+    roles = {number: str(int(number == first)) for number in ALL}
     wait_until(lambda: scraped(machines, "litefs_django_is_primary") == roles, "Prometheus has each machine's role")
     stopped = first % 3 + 1
     machines.run(stopped, "systemctl stop litefs-site.socket litefs-site")
     wait_until(lambda: request(machines, stopped)[0] == 200, "it passes its visitors on")
     assert request(machines, stopped, "/litefs/serving")[0] == 502
     wait_until(lambda: scraped(machines, "up")[stopped] == "0", "Prometheus gets no answer of another machine")
+    machines.servers["prometheus.log"].kill()
 
     machines.cut_power(stopped)
     assert [request(machines, number, text="after")[0] for number in [ENCRYPTING, PLAIN] * 3] == [200] * 6
+
+
+def leave(project: Project, machines: Machines) -> None:
+    """Point the domain to the machines. The next deploy completes this."""
+    machines.set_hosts({DOMAIN: ALL})
+    machines.servers["haproxy.log"].kill()
+    project.append(SETTINGS, 'LITEFS_DEPLOY |= {"BALANCER": False, "TRUSTED_PROXIES": []}')

@@ -1,16 +1,15 @@
-"""Mistakes that litefs_deploy reports before it changes anything."""
+"""A step of test_one_machine.py: mistakes that litefs_deploy reports before it changes anything."""
 
-import pytest
-
+from tests.system.deploy.guestbook import ALL
 from tests.system.deploy.machines import Machines, run
 from tests.system.deploy.memory import show_limit
-from tests.system.deploy.project import DOMAIN, Project
+from tests.system.deploy.project import DOMAIN, SETTINGS, Project
 
 FILES = "find /etc /srv /usr/local /var/lib -xdev -not -path '/var/lib/s*' -not -path '*/docker*' | sort"
 
 
-@pytest.mark.exhaustive
-def test_refusals(project: Project, machines: Machines) -> None:
+def refuse_mistakes(project: Project, machines: Machines) -> None:
+    machines.builders.clear()
     machines.boot(1)
     machines.set_hosts({DOMAIN: [1], "other.test": [1, 9]})
     before = machines.run(1, FILES)
@@ -55,11 +54,13 @@ def test_refusals(project: Project, machines: Machines) -> None:
 
     run(*machines.enter_network(1), "nft", f"add table inet t; {chain.replace('{ 443, 20204 } reject', '80 drop')}")
     assert refusal().startswith("A firewall drops connections to port 80 of web1")
+    template = (project.path / "litefs_deploy/public.Caddyfile").read_text()
     own = '{% extends "public.Caddyfile" %}{% block tls %}tls internal{% endblock %}'
     project.write("litefs_deploy/public.Caddyfile", own)
     output = project.deploy(DOMAIN, "root@10.0.0.1", "--dry-run", "--verbosity=2")
     run(*machines.enter_network(1), "nft", "delete table inet t")
-    assert all(f"==> {name} <==" in output for name in ("litefs_settings.py", "web1/Caddyfile", "start"))
+    assert all(f"==> {name} <==" in output for name in (SETTINGS, "web1/Caddyfile", "start"))
+    project.write("litefs_deploy/public.Caddyfile", template)
 
     machines.run(1, show_limit(481_280_000))
     assert "has only 481 MB of memory" in refusal()
@@ -69,4 +70,6 @@ def test_refusals(project: Project, machines: Machines) -> None:
     assert "has no /dev/fuse" in refusal()
 
     assert machines.run(1, FILES) == before
-    assert not (project.path / "litefs_settings.py").exists()
+    assert not (project.path / SETTINGS).exists()
+    for number in ALL:
+        machines.cut_power(number)
