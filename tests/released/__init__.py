@@ -13,7 +13,7 @@ from pathlib import Path
 
 _ROOT = Path(__file__).parents[2]
 
-# Oldest first. CONTRIBUTING.md numbers their formats, and tests/README.md says how to add one.
+# Oldest first. CONTRIBUTING.md numbers their formats, and README.md says how to add one.
 RELEASES = (
     "955c9b4",  # databases and Raft's files
     "3248435",  # adds the in-sync record, backups, uploaded files and Huey's queue

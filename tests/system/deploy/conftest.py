@@ -81,6 +81,7 @@ def new_machines(debian: int, memory: int | None = None, *more_debs: str) -> Ite
 def machines(can_boot: None, debian: int, memory: int | None, more_debs: list[str]) -> Iterator[Machines]:
     """No machine is on yet. After a failure, their logs are printed."""
     with new_machines(debian, memory, *more_debs) as machines:
+        machines.with_all_workers.clear()
         yield machines
 
 

@@ -188,6 +188,7 @@ class Machines(CleanedUp):
         self.servers: dict[str, subprocess.Popen[bytes]] = {}
         self._networks: dict[int, int] = {}
         self.builders = {1}  # the machines that build PySyncObj; a wheel saves the others some seconds
+        self.with_all_workers = {1}  # the others have one, because each worker loads the site at each switch
         self.has_ipv6 = False  # for the machines that boot from now on
         self.memory_limit: int | None = None  # bytes, likewise. `directory` must be on a disk, or all files count.
         self.memory: dict[int, Memory] = {}  # since the last boot with a limit
@@ -371,7 +372,7 @@ class Machines(CleanedUp):
         for name, text in files.items():
             (etc / name).write_text(text)
         caddy_repository.trust(disk / "changes")
-        if number > 1:  # each worker loads the site at each switch; the first machine shows that several work
+        if number not in self.with_all_workers:
             workers = etc / "systemd/system/litefs-site.service.d/workers.conf"
             workers.write_text("[Service]\nEnvironment=WEB_CONCURRENCY=1\n")
         run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", etc / "ssh" / "ssh_host_ed25519_key")

@@ -1,4 +1,7 @@
-"""A site grows from one machine to three, each with 1 GB and one worker, and gets more visitors than they can serve."""
+"""A site grows from one machine to three, each with 1 GB and one worker, and gets more visitors than they can serve.
+
+LITEFS_TEST_MB sets the size of its database.
+"""
 
 import json
 import os

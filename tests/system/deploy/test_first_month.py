@@ -78,6 +78,7 @@ def test_first_month(project: Project) -> None:
 
 def deploy_first(project: Project, machines: Machines) -> None:
     """The first machine is bare. The code was written for a disk."""
+    machines.with_all_workers = {1}
     machines.boot(*ALL)
     add_data_and_secrets(project)
     project.append(URLS, BROKEN_EXPORT + UPLOAD_VIEW + DISK_VIEWS)

@@ -97,6 +97,11 @@ class BareDebian:
             self.options.append(f"--bind={cache}:/var/cache/{name}")
             self._variables[name] = f"/var/cache/{name}"
 
+    def install_python(self, minor: str) -> None:
+        """Put this version of Python on PATH."""
+        run("tar", "--extract", "--file", python_builds.archive(python_builds.VERSIONS[minor]), cwd=self.path("/opt"))
+        self.path(f"/usr/local/bin/python{minor}").symlink_to(f"/opt/python/bin/python{minor}")
+
     def remove_sudo(self) -> None:
         self.path("/usr/bin/sudo").unlink()
 

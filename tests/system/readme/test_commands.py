@@ -105,11 +105,11 @@ def test_the_demo_with_sudo_and_without_caches(bare: BareDebian) -> None:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize(("debian", "user"), [(12, "root"), (13, "user")])
-def test_the_tests(bare: BareDebian, user: str) -> None:
-    if user == "root":
-        bare.share_go_caches()
-    result = bare.run(TEST, user=user)
+def test_the_tests_with_sudo_on_python_315(bare: BareDebian) -> None:
+    """`.ci/run` runs them as root, on Python 3.14."""
+    bare.install_python("3.15")
+    result = bare.run(TEST, user="user")
+    assert "Tested with Python 3.15." in result.output
     assert result.code == 0
     reasons = re.findall(r"^SKIPPED \[\d+\] tests/(?!unit/)\S+ (.*)", result.output, re.MULTILINE)
     assert [reason for reason in reasons if not reason.startswith("only root")] == []
