@@ -68,6 +68,7 @@ class Owner:
 
     world: World
     accepts_data_loss = True
+    verbosity = 0
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, directory: Path) -> None:
         self._directory = directory
@@ -155,7 +156,7 @@ class Owner:
             self.world.checkout = tuple(file.load()[0].machines)
 
         file, output = _SettingsFile(settings_text(self.world.checkout)), io.StringIO()
-        console = Console(output, output, is_interactive=False, verbosity=0)
+        console = Console(output, output, is_interactive=False, verbosity=self.verbosity)
         deployment = object.__new__(Deployment)
         settings = file.load()[0]
         vars(deployment).update(console=console, temporary=self._directory, file=file)
@@ -176,8 +177,9 @@ class Owner:
             names = [name for name in MIGRATIONS[code] if [name] not in in_database]
             return {"names": names, "are_additions": False, "obstacles": [], "has_later_migrations": False}
 
+        loader = SimpleNamespace(find_pending=find_pending)
         return SimpleNamespace(
-            checked=SimpleNamespace(builder=builder, loader=SimpleNamespace(find_pending=find_pending)),
+            checked=SimpleNamespace(builder=builder, loader=loader, find_local_data=lambda: None),
             deployed=None,
             deployed_release=None,
             is_first=False,

@@ -108,6 +108,13 @@ def test_the_list_names_a_machine_that_is_missing(owner: Owner) -> None:
     assert "the copies on web2 are unreachable" in output
 
 
+def test_the_list_has_a_copy_only_after_a_migration(owner: Owner) -> None:
+    world = prepare(owner, 3, "N")
+    assert BEFORE_MIGRATION not in owner.run(world, "restore")[1]
+    owner.run(world, "B")
+    assert BEFORE_MIGRATION in owner.run(world, "restore")[1]
+
+
 def test_damaged_present_data_does_not_stop_a_restore(owner: Owner) -> None:
     world = prepare(owner, 3, "B")
     world.failing_task = "keep_before_restore"

@@ -140,6 +140,8 @@ class World:
         self.environments: dict[str, str] = {}  # the script of each version of the code
         self.formats: dict[str, int] = {}  # of the versions of the code that have an earlier one
         self.failing_task = ""
+        self.results: dict[str, dict[str, object]] = {}  # fields that replace those in the result of a task
+        self.broken_pages: set[str] = set()  # the versions of the code whose page fails, but not in the trial
         self.is_backup_half_migrated = False
         self.position = 1
         self.undone: set[str] = set()  # migrations that no deploy has asked for since they were unapplied
@@ -293,7 +295,7 @@ class World:
                 has_ended = words[0] == str(self.disks[name].generation) and state in ("serving", "failed", "outdated")
                 return state if has_ended or not words[0] else ""
             case "status_of":
-                return "200" if state == "serving" and self.primary else "503"
+                return self.status_of(name, words[1])
             case "failing_ports":
                 return "\n".join(f"{it} blocked" for it in words if not self.runs(f"web{it.partition('/')[0][-1]}"))
             case "run":
@@ -309,6 +311,11 @@ class World:
         has_caddyfile = any(word.endswith("/Caddyfile") and "/web" in word for word in words)
         constants["content"] = "a Caddyfile" if has_caddyfile else ""
         return "1" if function.startswith("size_of") else constants.get(function, "")
+
+    def status_of(self, name: str, path: str) -> str:
+        if self.server(name) != "serving" or not self.primary:
+            return "503"
+        return "500" if path == "/" and code_of(self.disks[name].current) in self.broken_pages else "200"
 
     def has_reads(self, name: str) -> bool:
         current = self.disks[name].current
@@ -470,7 +477,8 @@ class World:
             assert isinstance(data, bytes)
             if task in ("keep_before_migration", "advance_copy"):
                 return RESULT + json.dumps(self.keep_before_migration(self.disks[name], **json.loads(data)))
-            return f"{RESULT}{json.dumps(self.task(name, migrations, task, json.loads(data)))}"
+            result: Any = self.task(name, migrations, task, json.loads(data))
+            return RESULT + json.dumps(result | self.results[task] if task in self.results else result)
         if "litefs_promote" in command and name in self.candidates():
             self.primary = name
         elif "litefs_members" in command:
@@ -515,6 +523,7 @@ class World:
         }
         return {
             "certificates": ["", ""],
+            "check_stored_domains": [],
             "check_undo": {"error": "", "unproved": [], "migrations": []},
             "copy_all": {},
             "database_files": ["db"],
