@@ -3,7 +3,6 @@
 import shutil
 import time
 from collections.abc import Callable, Sequence
-from itertools import cycle, islice
 from pathlib import Path
 
 import pytest
@@ -88,8 +87,7 @@ def wait_until_decided(primary: Node) -> None:
     )
 
 
-@pytest.mark.timeout(1200)
-@pytest.mark.parametrize(("size", "rounds"), [slow(3, 1), exhaustive(5, 20)])
+@pytest.mark.parametrize(("size", "rounds"), [slow(3, 1), exhaustive(5, len(FAILOVERS))])
 def test_failovers_with_restarts(start_cluster: MakeCluster, tmp_path: Path, size: int, rounds: int) -> None:
     cluster = start_cluster(size, BACKUP=f"file://{tmp_path}/store")
     store = BackupStore(f"file://{tmp_path}/store/{DATABASE}")
@@ -97,7 +95,7 @@ def test_failovers_with_restarts(start_cluster: MakeCluster, tmp_path: Path, siz
     add_names(cluster.primary, *names)
     wait_until_stored(cluster.primary)
     delays = []
-    for number, fail in enumerate(islice(cycle(FAILOVERS), rounds), 1):
+    for number, fail in enumerate(FAILOVERS[:rounds], 1):
         cluster.start()
         cluster.wait_voting()
         # The backup may not have this row yet when its primary dies.

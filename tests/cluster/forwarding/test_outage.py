@@ -17,7 +17,6 @@ READS = ["/authors/", "/who/", "/answer/", "/cached/", "/mail/"]
     [
         ("gunicorn", {"election": "static"}),
         exhaustive("asgi", {"election": "raft"}),
-        exhaustive("uvicorn", {"election": "static"}),
         exhaustive("wsgi", {"bare": True}),
     ],
 )

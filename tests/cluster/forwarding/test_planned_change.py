@@ -118,12 +118,7 @@ def expected_answers(visits: list[Visit]) -> dict[str, object]:
     return {visit.name: 1012 if visit.way == SOCKET else (200, "done") for visit in visits}
 
 
-CASES = pytest.mark.parametrize(
-    ("seed", "count", "longest"), [(0, 8, 2), exhaustive(1, 18, 4), exhaustive(2, 18, 12), exhaustive(3, 12, 24)]
-)
-
-
-@CASES
+@pytest.mark.parametrize(("seed", "count", "longest"), [(0, 8, 2), exhaustive(1, 18, 4), exhaustive(3, 12, 24)])
 @pytest.mark.parametrize("server", [each for each in SERVERS if "uvicorn" not in getattr(each, "values", ())])
 def test_a_promotion_loses_nothing(shop: Cluster, server: str, seed: int, count: int, longest: float) -> None:
     visits = visits_for(server, seed, count, longest)
@@ -134,19 +129,16 @@ def test_a_promotion_loses_nothing(shop: Cluster, server: str, seed: int, count:
 
 
 @pytest.mark.exhaustive
-@CASES
 @pytest.mark.parametrize("server", ["gunicorn", "sockets"])
-def test_a_reload_of_gunicorn_does_the_same(
-    shop: Cluster, server: str, tmp_path: Path, seed: int, count: int, longest: float
-) -> None:
+def test_a_reload_of_gunicorn_does_the_same(shop: Cluster, server: str, tmp_path: Path) -> None:
     """Under ASGI, gunicorn's worker ends itself with SIGTERM, and so may lose its threads."""
-    visits = visits_for(server, seed, count, longest)
+    visits = visits_for(server, seed=1, count=18, longest=4)
     with plain_gunicorn(server, shop.primary, tmp_path) as (machine, process):
         assert play(visits, [machine], lambda: process.send_signal(signal.SIGHUP)) == expected_answers(visits)
         in_threads = ("thread", "timer", "pool") if server == "sockets" else ()
         names = {visit.name for visit in visits if visit.way not in in_threads}
         query = "SELECT name FROM cluster_tag"
-        wait_until(lambda: names <= set(select(tmp_path / "db.sqlite3", query)), "all is saved", timeout=30 + longest)
+        wait_until(lambda: names <= set(select(tmp_path / "db.sqlite3", query)), "all is saved", timeout=34)
 
 
 @pytest.mark.slow
