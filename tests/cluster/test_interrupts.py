@@ -206,6 +206,11 @@ ON_PRIMARY: dict[Work, int] = {
     **dict.fromkeys([failing, rolled_back, partly_rolled_back, closed_in_transaction], 0),
     **dict.fromkeys([opened_and_closed, reused, read], 0),
 }
+# The first work ends like the second, which has all points. So it needs only those that are its own.
+VARIANT_OF: dict[Work, Work] = {
+    **dict.fromkeys([returning, many, in_group, after_waiting], single),
+    **dict.fromkeys([partly_rolled_back, closed_in_transaction], rolled_back),
+}
 
 
 @pytest.fixture(params=["quick", pytest.param("all", marks=pytest.mark.exhaustive)])
@@ -224,7 +229,10 @@ def interrupter(request: pytest.FixtureRequest, work: Work, monkeypatch: pytest.
 @pytest.mark.parametrize("work", ON_PRIMARY)
 def test_on_the_primary(counters: Site, interrupter: Interrupter, work: Work) -> None:
     counters.open(counters.cluster.primary)
-    value = 0
+    if interrupter.has_all_points and work in VARIANT_OF:
+        with RequestState(HttpRequest(), is_write=True).as_current():
+            interrupter.skip_points_of(lambda: VARIANT_OF[work](counters))
+    value = counters.value()
     for _ in interrupter.points():
         counters.waits.clear()
         with (

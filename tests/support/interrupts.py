@@ -32,11 +32,21 @@ class Interrupter:
         self._error, self._depth, self._step = error, depth, step
         self._seen: set[object] = set()
 
+    @property
+    def has_all_points(self) -> bool:
+        return self._step == 1
+
     def points(self) -> Iterator[None]:
         """Yield until a `run` meets no new point."""
         while not self.count or self.raised is not None:
             self.count += 1
             yield
+
+    def skip_points_of(self, work: Callable[[], object]) -> None:
+        """Run `work` to its end, so that its points are no longer new."""
+        step, self._step = self._step, sys.maxsize
+        self.run(work)
+        self._step = step
 
     def run(self, work: Callable[[], object]) -> bool:
         """Interrupt `work` at its first new point. Return True if it has returned anyway."""
