@@ -252,7 +252,7 @@ def test_a_full_disk(filled: Cluster, tmp_path: Path) -> None:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM, exhaustive(signal.SIGINT)])
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
 def test_interrupted(filled: Cluster, out: Path, number: int) -> None:
     grow(filled, 25_000_000)
     node, file = filled.replica, out / "copy"

@@ -16,11 +16,11 @@ from tests.support.connections import run_python
 from tests.support.fixtures import StartPython
 from tests.support.node import DATABASE
 from tests.support.plain import make_file, names_everywhere, names_in, select, write
-from tests.support.variants import exhaustive
 
 pytestmark = pytest.mark.slow
 
-SIZE = 19_520_000  # makes a file of 20.0 MB
+LARGE = 19_520_000  # makes a file of 20.0 MB, whose WAL needs two blocks of the -shm file
+SMALL = 1_000_000
 DYING = """
 import os, signal
 from django.core.management import call_command
@@ -82,10 +82,15 @@ for _ in range(2):
 
 
 @pytest.fixture
-def hollow(pair: Cluster) -> Cluster:
+def size() -> int:
+    return LARGE
+
+
+@pytest.fixture
+def hollow(pair: Cluster, size: int) -> Cluster:
     """Most of its database is free, but the last page is not."""
     last = "DELETE FROM t WHERE name IS NULL AND id < (SELECT max(id) FROM t)"
-    make_file(pair.primary.database(), "a", "b", size=SIZE, before="PRAGMA journal_mode = WAL", after=last)
+    make_file(pair.primary.database(), "a", "b", size=size, before="PRAGMA journal_mode = WAL", after=last)
     pair.wait_equal()
     return pair
 
@@ -128,14 +133,14 @@ def test_the_index_has_its_size_before_and_after_a_failed_unlock(hollow: Cluster
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(
-    ("step", "kills_litefs"),
+    ("step", "kills_litefs", "size"),
     [
-        ("shrinking._empty_wal", False),
-        ("shrinking.LiteFSClient.unlock_database", True),
-        ("shrinking.LiteFSClient.apply_transaction", True),
-        exhaustive("shrinking.LiteFSClient.apply_transaction", False),
-        exhaustive("shrinking.WalBuffer.close", False),
-        exhaustive("shrinking._empty_wal", True),
+        ("shrinking.WalBuffer.close", False, LARGE),
+        ("shrinking._empty_wal", False, SMALL),
+        ("shrinking._empty_wal", True, SMALL),
+        ("shrinking.LiteFSClient.apply_transaction", False, SMALL),
+        ("shrinking.LiteFSClient.apply_transaction", True, SMALL),
+        ("shrinking.LiteFSClient.unlock_database", True, LARGE),
     ],
 )
 def test_something_dies(hollow: Cluster, start_python: StartPython, step: str, kills_litefs: bool) -> None:
@@ -162,6 +167,7 @@ def test_something_dies(hollow: Cluster, start_python: StartPython, step: str, k
 
 
 @pytest.mark.exhaustive
+@pytest.mark.parametrize("size", [SMALL])
 def test_a_write_of_another_program_is_kept(hollow: Cluster) -> None:
     assert "dbshell has written meanwhile" in run_python(hollow.primary, OTHER_PROGRAM)
     assert names_everywhere(hollow) == ["a", "b", "c"]
