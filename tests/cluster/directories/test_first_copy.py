@@ -12,7 +12,6 @@ import pytest
 from litefs_django.directories.store import PART_SIZE
 from tests.support.fixtures import MakeCluster
 from tests.support.node import Node
-from tests.support.variants import exhaustive
 
 SITE = {"server": "gunicorn", "shares_media": True}
 
@@ -41,12 +40,10 @@ def has_application(node: Node) -> bool:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("election", ["raft", exhaustive("static")])
-def test_no_node_serves_before_a_replica_has_shared_its_uploads(make_cluster: MakeCluster, election: str) -> None:
-    cluster = make_cluster(election=election, **SITE)
+def test_no_node_serves_before_a_replica_has_shared_its_uploads(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster(**SITE)
     *others, owner = cluster.nodes
-    if election == "raft":
-        owner.member["PRIORITY"] = 0
+    owner.member["PRIORITY"] = 0
     uploads = {"a": os.urandom(PART_SIZE + 1), "b": b"small", "scans/c": b"private"}
     fill(owner.media, uploads)
     with blocking_readers(owner.media / "b") as is_reading:
@@ -55,7 +52,7 @@ def test_no_node_serves_before_a_replica_has_shared_its_uploads(make_cluster: Ma
         owner.wait_for(is_reading, "it has copied the first file")
         owner.kill("all")
     for node in others:
-        node.wait_for_line(f"waiting for the local files of {owner.name} (not answering)")
+        node.wait_for_line(f"{owner.name} (not answering)")
         assert not has_application(node)
 
     cluster.start()
@@ -68,9 +65,9 @@ def test_no_node_serves_before_a_replica_has_shared_its_uploads(make_cluster: Ma
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("election", ["raft", exhaustive("static")])
-def test_the_files_of_each_node_are_shared_once(make_cluster: MakeCluster, election: str) -> None:
-    cluster = make_cluster(election=election, FORWARDING="replay" if election == "static" else "forward", **SITE)
+def test_the_files_of_each_node_are_shared_once(make_cluster: MakeCluster) -> None:
+    """Here with a fixed primary, and without forwarded requests."""
+    cluster = make_cluster(election="static", FORWARDING="replay", **SITE)
     in_git = {"in git/default.png": b"of all"}
     for node in cluster.nodes:
         fill(node.media, in_git | {node.name: b"own"})

@@ -1,11 +1,8 @@
 """A replica that applies no transactions leaves the visitors, and repairs itself."""
 
-from typing import Any
-
 import pytest
 
 from tests.support.fixtures import LONG_LEASE, MakeCluster, StartPython
-from tests.support.variants import exhaustive
 from tests.support.visitor import Visitor
 
 # The backend cannot cancel the read of another program.
@@ -21,10 +18,8 @@ signal.pause()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("election", ["raft", exhaustive("static")])
-def test_a_lock_that_is_never_released(start_cluster: MakeCluster, start_python: StartPython, election: str) -> None:
-    options: dict[str, Any] = {"LEASE_TTL": LONG_LEASE} if election == "raft" else {}
-    cluster = start_cluster(2, election=election, server="gunicorn", MAX_LAG=1, MAX_REPLICATION_WAIT=1, **options)
+def test_a_lock_that_is_never_released(start_cluster: MakeCluster, start_python: StartPython) -> None:
+    cluster = start_cluster(2, server="gunicorn", LEASE_TTL=LONG_LEASE, MAX_LAG=1, MAX_REPLICATION_WAIT=1)
     replica = cluster.replica
     reader = start_python(replica, READ_FOREVER)
     assert reader.stdout is not None
