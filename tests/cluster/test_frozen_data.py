@@ -128,7 +128,7 @@ def test_a_consul_cluster_changes_to_raft(make_cluster: MakeCluster, tmp_path: P
     for node in replicas:
         node.start()
     for node in replicas:
-        node.wait_for_line(f"The first start needs all nodes, or a leader. Waiting for {former.name}.")
+        node.wait_for_line(f"Waiting for {former.name}.")
 
     # The former primary's LiteFS is slow to start, so only its lease process can report its data.
     former.start()

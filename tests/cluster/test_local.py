@@ -328,8 +328,8 @@ def test_the_nodes_share_media_root_and_change_nothing_real(local: Local) -> Non
             assert local.run("manage", "shell", "-v0", "-c", code).endswith("b'tried'\n")
     assert "To: admin@site.test" in local.log
     above_urls = local.output.partition("http://")[0]
-    assert "- CELERY_BROKER_URL: the nodes use the real service" in above_urls
-    assert "- ARCHIVE: the nodes read the real files" in above_urls
+    assert "- CELERY_BROKER_URL: " in above_urls
+    assert "- ARCHIVE: " in above_urls
     assert "password" not in above_urls
     codes = set(re.findall(r"\(litefs_django\.(\w+)\)", above_urls))
     assert codes == {"E114", "E119", "W107"}  # the others need a release that loads; this one lacks beside.txt

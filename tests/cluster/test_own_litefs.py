@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from litefs_django.conf.parse import parse_settings
+from litefs_django.health.replication import connection_problems
 from litefs_django.health.status.collecting import cluster_status
 from tests.support.cluster import Cluster
 from tests.support.endpoint import Endpoint
@@ -144,7 +145,8 @@ def test_a_lease_without_a_host_name(make_cluster: MakeCluster) -> None:
     replica.kill_server()
     replica.start_server()
     replica.wait_ready()
-    message = "node2 is not connected to a primary."
+    (problem,) = connection_problems(replica.settings, replica.name, followed=None, lag=0)
+    message = problem.message
     # Each attempt to connect counts as a connection, for a moment.
     cluster.wait_for(lambda: message in replica.run_command("litefs_status").stdout, "litefs_status says so")
     cluster.wait_for(lambda: message in replica.run_command("litefs_check").stdout, "litefs_check says so")

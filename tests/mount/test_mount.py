@@ -45,7 +45,7 @@ def test_a_dead_mount(bare_cluster: Cluster) -> None:
     before = replica.detector.device()
     replica.kill()
     for ask in (replica.detector.lag, replica.detector.primary_name, lambda: replica.detector.is_primary(DATABASE)):
-        with pytest.raises(MountError, match=f"LiteFS does not respond on {replica.mount}: "):
+        with pytest.raises(MountError, match=f"{replica.mount}: Transport endpoint is not connected"):
             ask()
     replica.unmount()
     assert replica.detector.device() is None

@@ -34,7 +34,7 @@ def test_link_of_another_user_behind_a_link(tmp_path: Path) -> None:
 def test_other_group(tmp_path: Path) -> None:
     os.chown(tmp_path, -1, 65534)
     tmp_path.chmod(0o775)
-    assert "other users can write to" in owner_problem(tmp_path)
+    assert f"chmod go-w {tmp_path}" in owner_problem(tmp_path)
 
 
 def test_entry_of_another_user(tmp_path: Path) -> None:
@@ -80,7 +80,7 @@ def test_file_of_another_user_is_rejected(tmp_path: Path) -> None:
     part = AtomicFile(tmp_path / "whole")
     part.path.write_text("theirs")
     os.chown(part.path, 65534, 65534)
-    with pytest.raises(OSError, match=r"\.whole\.litefs_part may belong to another user: remove it"), part:
+    with pytest.raises(PermissionError, match=r"\.whole\.litefs_part"), part:
         pass
     assert part.path.read_text() == "theirs"
 

@@ -49,6 +49,8 @@ def test_only_an_exact_undo_is_promised(
     primary.succeed("litefs_import", "--noinput", "default", str(tmp_path / "old"))
 
     assert describe(primary, exact).startswith("To undo this restore, first deploy code with the migrations shop.0002.")
-    assert f"may lack the last writes to {DATABASE}" in describe(primary, too_early)
+    inexact = describe(primary, too_early)
+    assert inexact.startswith("Warning: ")
+    assert f" to {DATABASE}." in inexact
     monkeypatch.setattr(undo, "_BACKUP_TIMEOUT", 0)
     assert "the backup cannot undo this restore" in describe(primary, too_early - 3600)

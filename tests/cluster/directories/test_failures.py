@@ -22,7 +22,7 @@ from tests.support.damage import execute
 from tests.support.fixtures import MakeCluster
 from tests.support.health import wait_until_healthy
 from tests.support.machine import ROOT
-from tests.support.markdown import code_after
+from tests.support.markdown import code_blocks, section
 from tests.support.node import Node
 from tests.support.visitor import Visitor
 from tests.unit.directories.conftest import write_version_1
@@ -175,7 +175,8 @@ def test_the_manual_gets_one_upload_back(start_cluster: MakeCluster, tmp_path: P
     (node.media / "invoices/18.pdf").write_text("newer")
     wait_until_stored(node, NAME)
 
-    recipe = code_after((ROOT / "docs/howto/backups.md").read_text(), "at which it existed:")
+    (block,) = code_blocks(section((ROOT / "docs/howto/backups.md").read_text(), "Recover single uploads"))
+    recipe = block.text
     for printed, used in {
         "python manage.py": f"{sys.executable} {node.manage}",
         "litefs_deploy restore-files media/": f"litefs_files restore {node.media}/",

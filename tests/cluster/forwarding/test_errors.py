@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from litefs_django.forwarding import error_pages
 from tests.support.cluster import Cluster
 from tests.support.fixtures import Serve
 from tests.support.pages import add_author, assert_not_saved, authors, held
@@ -36,7 +37,7 @@ def test_primary_does_not_respond(cluster: Cluster, serve: Serve, server: str) -
     assert add_author(primary, "later").status == 200
     assert authors(primary) == ["later"]
     assert (reply.status, reply.get("Retry-After")) == (504, None)
-    assert "may or may not have been saved" in reply.text
+    assert error_pages.UNKNOWN.message in reply.text
     message, *_ = [line for line in replica.logged() if "litefs_django" in line]
     assert message.startswith(f"LOG WARNING litefs_django.forwarding POST /delayed/read/ was sent to {primary.name!r}")
     assert "private" not in replica.output()

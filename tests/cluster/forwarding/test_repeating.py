@@ -5,6 +5,7 @@ from collections import Counter
 
 import pytest
 
+from litefs_django.forwarding import error_pages
 from litefs_django.forwarding.attempt import JUST_ANSWERED
 from tests.cluster.forwarding.steps import VIEWS, Requests
 from tests.support.cluster import Cluster
@@ -76,7 +77,7 @@ def test_the_primary_fails(start_cluster: MakeCluster, requests: Requests, serve
     assert [(requests.charges(name), rows[name]) for name in ("call-unsaved", "call-saved")] == [(1, 0), (1, 1)]
     for reply in (each.result() for each in replies.values()):
         assert reply.get("Retry-After") is reply.get("Litefs-Django-Outcome") is reply.get("Set-Cookie") is None
-        assert reply.status == 200 or "may or may not have been saved" in reply.text
+        assert reply.status == 200 or error_pages.UNKNOWN.message in reply.text
 
 
 @pytest.mark.parametrize(("reads", "starts"), [([], 1), (["/steps/"], 2)])

@@ -69,7 +69,7 @@ def test_writes_after_the_response_has_begun(site: Cluster) -> None:
     """They fail, because the request can no longer go to the primary."""
     primary, replica = site.primary, site.replica
     assert ran_on(replica.fetch("GET", "/who/?at_finish=first")) == replica.name
-    replica.wait_for_line("write_at_finish cannot write in request_finished on a replica")
+    replica.wait_for(lambda: any("write_at_finish" in line for line in replica.found("LOG WARNING")), "it warns")
     with pytest.raises(HTTPException):
         replica.fetch("GET", "/stream/")
     assert authors(primary) == []
@@ -154,7 +154,7 @@ def test_hooks_children_and_logs(cluster: Cluster, serve: Serve, server: str) ->
     assert [replica.fetch("GET", path).status for path in ("/missing/", "/broken/")] == [404, 500]
     assert authors(primary) == ["Internal Server Error: /broken/", "child saw 0"]
     # Django logs a 404 after the middleware, when the request can no longer go to the primary.
-    assert replica.found("Not Found: GET /missing/ (a log handler has failed: ")
+    assert replica.found("Not Found: GET /missing/ (")
 
     primary.kill_server()
     primary.wait_for(lambda: not primary.is_ready(), "the primary's server has ended")

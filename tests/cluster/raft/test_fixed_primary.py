@@ -5,6 +5,7 @@ import shutil
 
 import pytest
 
+from litefs_django.cluster.raft.rules.in_sync import refusal_at_first_start, refusal_without_record
 from tests.cluster.run.starting import refusal
 from tests.support.cluster import Cluster
 from tests.support.fixtures import MakeCluster
@@ -37,7 +38,7 @@ def test_an_acknowledged_write_survives_the_loss_of_the_primary(start_cluster: M
     standby.start()
     other.start()
     # No replica can know whether the primary has continued alone.
-    standby.wait_for_line(f"{old.name} may have newer data, but cannot be reached")
+    standby.wait_for_line(refusal_without_record([old.name]))
     assert not standby.is_primary()
     standby.succeed("litefs_promote", "--accept-data-loss", "--noinput")
     cluster.wait_settled()
@@ -50,7 +51,7 @@ def test_of_two_nodes_only_the_primary_has_to_run(make_cluster: MakeCluster) -> 
     cluster = make_cluster(2, election="static", server="gunicorn")
     primary, replica = cluster.nodes
     primary.start()
-    primary.wait_for_line("the first start needs all nodes")
+    primary.wait_for_line(refusal_at_first_start([replica.name]))
     cluster.start()
     names = [Visitor().write(replica).name]
     primary.kill("all")
@@ -101,7 +102,7 @@ def test_a_primary_with_old_data_does_not_lead(start_cluster: MakeCluster) -> No
     assert replica.stop() == 0
     shutil.rmtree(primary.data)
     primary.start()
-    primary.wait_for_line("the first start needs all nodes")
+    primary.wait_for_line(refusal_at_first_start([replica.name]))
     assert not primary.is_primary()
     replica.start_and_wait()
     assert replica.tags() == [write.name]
@@ -137,7 +138,7 @@ def test_nodes_with_different_primaries_refuse_each_other(start_cluster: MakeClu
     assert "LITEFS[\"PRIMARY\"] is 'node2' on this node, but 'node1' is the primary" in refusal(second)
     with first.paused("lease"):
         second.start()
-        second.wait_for_line("node1 may have newer data, but cannot be reached")
+        second.wait_for_line(refusal_without_record([first.name]))
     second.wait_for_line("LITEFS[\"PRIMARY\"] is 'node1' on node1, but 'node2' on node2")
     assert not second.is_primary()
 

@@ -62,12 +62,12 @@ def test_different_settings(make_cluster: MakeCluster) -> None:
     third.litefs["SECRET"] = "x" * 32
     for node in (first, second, third):
         node.start()
-    ttl = 'LITEFS["LEASE_TTL"] is 5 s on node2, but 3 s on node1. Set the same value on all nodes'
-    refused = 'refused the connection: LITEFS["SECRET"] is different there.'
+    ttl = 'LITEFS["LEASE_TTL"] is 5 s on node2, but 3 s on node1.'
+    refused = 'LITEFS["SECRET"]'
     first.wait_for(lambda: any(ttl in line and refused in line for line in first.found("waiting for")), "both")
     third.wait_for_line(refused)
-    assert f"{ttl}." in [finding["message"] for finding in findings(first)]
-    assert f"- {ttl}." in first.run_command("litefs_status").stdout
+    assert any(finding["message"].startswith(ttl) for finding in findings(first))
+    assert f"- {ttl}" in first.run_command("litefs_status").stdout
 
 
 @pytest.mark.exhaustive

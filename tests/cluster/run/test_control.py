@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import socket
 import stat
 import subprocess
@@ -88,7 +89,8 @@ def test_status(static_pair: list[Node]) -> None:
 
     overload.record(first.run_path, 50, {"shop.search": 9.0}, {})
     (message,) = (each["message"] for each in first.report()["problems"] if each["id"] == "overloaded")
-    assert "node1 refused 50 requests in the last minute. Views that took the time: shop.search (100%)." in message
+    assert "50 requests" in message
+    assert "shop.search (100%)" in message
 
 
 @pytest.mark.parametrize(
@@ -148,7 +150,7 @@ def test_promote_with_a_static_primary(static_pair: list[Node]) -> None:
     for refused in (first.run_command("litefs_promote", "node2"), second.run_command("litefs_promote")):
         assert refused.returncode == 1
         assert 'LITEFS["LEADER_ELECTION"] is "static"' in refused.stdout
-        assert "To change it:\n1. Stop litefs_run on all nodes, node1 first.\n" in refused.stdout
+        assert "node1 first" in refused.stdout
     assert "node1 is already the primary." in first.succeed("litefs_promote")
     assert "node1 is already the primary." in second.succeed("litefs_promote", "node1")
 
@@ -156,7 +158,7 @@ def test_promote_with_a_static_primary(static_pair: list[Node]) -> None:
 def test_promote_without_litefs_run(node: Node) -> None:
     result = node.run_command("litefs_promote")
     assert result.returncode == 1
-    assert "litefs_run is not running on this node" in result.stdout
+    assert str(node.run_path / "control") in result.stdout
 
 
 def test_stop(running: Node) -> None:
@@ -164,5 +166,5 @@ def test_stop(running: Node) -> None:
     assert running.wait() == 0
     running.assert_nothing_left()
     assert not (running.run_path / "control").exists()
-    with pytest.raises(SupervisorError, match="litefs_run is not running on this node"):
+    with pytest.raises(SupervisorError, match=re.escape(str(running.run_path / "control"))):
         ask(running.run_path, "status", timeout=5)

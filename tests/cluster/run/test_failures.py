@@ -114,7 +114,7 @@ def test_supervisor_killed(node: Node) -> None:
     node.wait_for(lambda: len(node.children()) == 4, "LiteFS, the lease process, the application and sleep run")
     node.kill()
     node.wait_for(lambda: not node.remaining(), "all processes have exited")
-    with pytest.raises(SupervisorError, match="litefs_run is not running on this node"):
+    with pytest.raises(SupervisorError, match=re.escape(str(node.run_path / "control"))):
         ask(node.run_path, "status", timeout=5)
     assert str(node.mount) in mount_points()
     node.start_and_wait()

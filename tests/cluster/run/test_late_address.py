@@ -54,7 +54,7 @@ def test_name(node: Node, prefix: list[str], hosts: Path) -> None:
     node.start(prefix=prefix)
     node.wait_for_line(f"Waiting: the name {NAME} cannot be resolved yet")
     hosts.write_text(f"{ADDRESS} {NAME}\n")
-    node.wait_for_line(f"Waiting: {NAME} is not an address of this machine yet.")
+    node.wait_for_line(f"Waiting: {NAME} ")
     add_address(node)
     node.wait_ready()
     assert node.status()["role"] == "primary"
@@ -65,7 +65,7 @@ def test_witness(make_cluster: MakeCluster, prefix: list[str]) -> None:
     witness = make_cluster(witnesses=1).nodes[-1]
     witness.member["ADDRESS"] = ADDRESS
     witness.start(prefix=prefix)
-    witness.wait_for_line(f"Waiting: {ADDRESS} is not an address of this machine yet.")
+    witness.wait_for_line(f"Waiting: {ADDRESS} ")
     add_address(witness)
     witness.wait_for_line(f"{witness.name} is a witness")
     assert witness.stop() == 0

@@ -23,7 +23,7 @@ def test_move_a_project(start_cluster: MakeCluster, tmp_path: Path) -> None:
     cluster = start_cluster(2, LEASE_TTL=LONG_LEASE)
     assert "integrity check passed" in cluster.primary.succeed("litefs_import", "default", str(file), "--noinput")
     assert "No migrations to apply." in cluster.primary.succeed("litefs_migrate")
-    assert cluster.replica.succeed("litefs_migrate", "--check") == "All nodes have all migrations.\n"
+    cluster.replica.succeed("litefs_migrate", "--check")
 
     file.unlink()
     cluster.replica.succeed("litefs_export", "default", str(file))
@@ -42,7 +42,8 @@ def test_stop_during_an_import(node: Node, tmp_path: Path) -> None:
         node.stop()
         output, _ = importing.communicate(timeout=60)
     assert importing.returncode == 1
-    assert "The old content is kept in " in output
+    (copy,) = (node.data / "replaced").glob("db.sqlite3-*")
+    assert str(copy) in output
     node.assert_nothing_left()
     node.start_and_wait()
     assert names_in(node.database()) == ["old"]

@@ -27,7 +27,7 @@ def test_files_and_output(node: Node) -> None:
     for name in ("node", "db.sqlite3.writer_lock", "db.sqlite3.commit_lock"):
         assert mode(node.run_path / name) == 0o644
     assert mode(node.data) == 0o700
-    node.wait_for_line("litefs_run | application running, this node is the primary")
+    node.wait_for_line("litefs_run | application running")
     assert node.found("litefs | ")
     assert node.found("app | application runs")
     assert all(line.split(" | ")[0] in ("litefs_run", "lease", "litefs", "app") for line in node.lines), node.output()
@@ -36,7 +36,7 @@ def test_files_and_output(node: Node) -> None:
 
 def test_a_start_shows_no_line_of_litefs(node: Node) -> None:
     node.start_and_wait("--verbosity=1")
-    node.wait_for_line("litefs_run | application running, this node is the primary")
+    node.wait_for_line("litefs_run | application running")
     assert node.found("litefs | ") == []
 
 

@@ -45,7 +45,7 @@ def test_missing_database_is_not_created(node: Node) -> None:
 def test_a_primary_that_is_down(trio: Cluster) -> None:
     trio.primary.kill()
     wait_until(lambda: reasons(trio.replica), "the replica notices")
-    assert errors_in(check(trio.replica)[1]) == ["node2 is not connected to a primary."]
+    assert [it["rule"] for it in check(trio.replica)[1] if it["level"] == "error"] == ["replica-behind"]
     _, found = check(trio.primary)
     assert level(found, "mount") == "error"
     assert str(trio.primary.mount) in of(found, "mount")["message"]

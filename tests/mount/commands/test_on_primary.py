@@ -17,10 +17,7 @@ def test_only_the_primary_runs_the_command(start_cluster: MakeCluster) -> None:
     assert run(replica, *CREATE) == (0, "", "")
     error, fix = fail(replica, *CREATE[1:], "--skip-checks").splitlines()
     assert "NotPrimaryError: Database 'default' cannot be written" in error
-    assert fix == (
-        "Node 'node2' is a replica and cannot write. Run this command on the primary, 'node1' (node1): "
-        "python -m django createsuperuser --noinput --username=bob --email=bob@example.com --skip-checks"
-    )
+    assert fix.endswith(f"'node1' (node1): python -m django {' '.join(CREATE[1:])} --skip-checks")
     assert fail_with_traceback(replica, *CREATE[1:], "--traceback").endswith(" --traceback")
     succeed(replica, "check")
     assert succeed(primary, *CREATE) == "Superuser created successfully.\n"

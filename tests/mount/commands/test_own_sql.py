@@ -50,13 +50,15 @@ def test_backup_and_restore(pair: Cluster, tmp_path: Path, receiver: str) -> Non
     primary, replica = pair.nodes
     said = succeed(primary, "litefs_import", "default", make_file(tmp_path / "plain"), SETTINGS)
     assert "integrity check passed." in said
-    assert ("The old content is kept" in said) == (receiver == "writes")  # it has created a table meanwhile
+    copies = str(primary.data / "replaced")
+    assert (copies in said) == (receiver == "writes")  # it has created a table meanwhile
     pair.wait_equal()
     for node in (replica, primary):
         said = succeed(node, "litefs_export", "default", tmp_path / "copy", "--noinput", SETTINGS)
         assert said.endswith("integrity check passed.\n")
     said = succeed(primary, "litefs_import", "default", tmp_path / "copy", "--noinput", SETTINGS)
-    assert "integrity check passed. The old content is kept in" in said
+    assert "integrity check passed." in said
+    assert copies in said
 
 
 def test_conversion_to_another_page_size(node: Node, tmp_path: Path) -> None:

@@ -60,8 +60,10 @@ def test_before_the_first_migration(node: Node) -> None:
 
 
 def test_a_primary_that_is_gone(trio: Cluster) -> None:
+    """With this MAX_LAG, only the lost connection can be the problem."""
     trio.primary.kill()
-    wait_until(lambda: reasons(trio.replica) == ["node2 is not connected to a primary."], "the replica notices")
+    (problem,) = wait_until(lambda: status_json(trio.replica, MAX_LAG=3600)["problems"], "the replica notices")
+    assert (problem["id"], problem["node"]) == ("replica-behind", "node2")
 
 
 @pytest.mark.slow

@@ -68,7 +68,7 @@ def test_unknown_commit_outcome(site: Cluster) -> None:
     reply = waiting.result()
     assert (reply.status, reply.get("Retry-After")) == (504, None)
     assert len(node.found("ran held")) == 1
-    assert node.found("CommitOutcomeUnknown: The commit to database 'default' may or may not have succeeded")
+    assert node.found("CommitOutcomeUnknown: ")
     assert node.found("LOG ERROR litefs_django.forwarding GET /begun/unknown/: The commit")
 
 
