@@ -20,7 +20,17 @@ from tests.system.deploy.machines import (
     Machines,
     cached_wheels,
 )
-from tests.system.deploy.project import DOMAIN, SETTINGS, URLS, Project, alert_variables, received, request, visitors
+from tests.system.deploy.project import (
+    DOMAIN,
+    MODELS,
+    SETTINGS,
+    URLS,
+    Project,
+    alert_variables,
+    received,
+    request,
+    visitors,
+)
 from tests.system.deploy.story import tell
 from tests.unit.deploy.packages import wheel
 
@@ -73,6 +83,17 @@ def write(request, name):
 
 urlpatterns.append(path("write/<path:name>", write))
 """
+SEED = """
+from django.db import migrations
+
+def add_topic(apps, editor):
+    assert apps.get_model("guestbook", "Entry").objects.exists(), "needs an entry"
+    apps.get_model("guestbook", "Topic").objects.create()
+
+class Migration(migrations.Migration):
+    dependencies = [("guestbook", "0002_topic")]
+    operations = [migrations.RunPython(add_topic, migrations.RunPython.noop)]
+"""
 WRITING_OPERATION = """
 import ctypes
 def count(*arguments):
@@ -84,9 +105,7 @@ Migration.operations.append(migrations.RunPython(count, count))
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize(
-    "more_debs", [["apparmor", "rust-coreutils", "sudo-rs", "unattended-upgrades"]], ids=["rust"]
-)
+@pytest.mark.parametrize("more_debs", [["apparmor", "rust-coreutils", "sudo-rs", "unattended-upgrades"]], ids=["rust"])
 def test_one_machine(project: Project) -> None:
     tell(
         project,
@@ -194,11 +213,16 @@ def let_a_task_finish_before_a_restart(project: Project, machines: Machines) -> 
 
 
 def let_a_task_finish_before_a_migration(project: Project, machines: Machines) -> None:
-    project.add_column("stars")
+    project.append(MODELS, "\nclass Topic(models.Model):\n    pass")
+    project.manage("makemigrations", "--name=topic")
+    project.write("guestbook/migrations/0003_general.py", SEED)
+    field = '    topic = models.ForeignKey("Topic", models.CASCADE, default=1)\n'
+    project.replace(MODELS, "    note = ", f"{field}    note = ")
+    project.manage("makemigrations", "--name=entry_topic")
     (machines.directory / "moment").write_text(passed_second())
     start_task(machines, "migration", 100)
     with visitors(machines, 1) as visits:
-        assert "not tried" not in project.deploy_healthy()
+        assert "not tried" not in project.deploy_healthy("--noinput")
     assert visits.failures == []
     assert "migration" in texts(machines, 1)
 
@@ -216,6 +240,7 @@ def restore_to_before_the_migration(project: Project, machines: Machines) -> Non
     project.deploy_healthy("restore", (machines.directory / "moment").read_text(), *APPROVAL)
     assert releases(machines) == {project.release}
     assert texts(machines, 1) == ["first", "second", "restart"]
+    assert request(machines, 1, text="refers to the first topic")[0] == 200
 
 
 def run_a_migration_that_writes_a_file(project: Project, machines: Machines) -> None:
