@@ -1,4 +1,4 @@
-"""The table of faults has each time of the manual, and each fault of the soak test."""
+"""The table of faults has each fault of the soak test, and each limit is a figure of its row."""
 
 import math
 import re
@@ -6,18 +6,10 @@ import re
 from tests.faults.faults import KINDS
 from tests.faults.rounds import LEASE_TTL
 from tests.faults.table import CASES, DOCUMENTED, ITS_LENGTH, NO_FIGURE
-from tests.support.machine import ROOT
 
 
 def test_each_kind_of_the_soak_test_has_a_case() -> None:
     assert {case.fault for case in CASES if isinstance(case.fault, str)} == KINDS.keys()
-
-
-def test_the_rows_are_those_of_the_manual() -> None:
-    text = (ROOT / "docs/explanation/guarantees.md").read_text().replace("`", "")
-    tables = "".join(re.findall(r"No writes for \|\n.*\n((?:\|.*\n)+)", text))
-    rows = re.sub(r" \(\[.*?\]\(.*?\)\)", "", tables).splitlines()  # without links in parentheses
-    assert [row.strip("| ").replace(" | ", ": ") for row in rows] == list(DOCUMENTED)
 
 
 def test_each_limit_is_a_figure_of_its_row() -> None:

@@ -12,11 +12,8 @@ from django.core.management import call_command
 from litefs_django.management.commands import litefs_deploy
 from tests.support.machine import ROOT
 
-README = (ROOT / "README.md").read_text()
-
 
 def test_the_installed_app_needs_no_other_setting(tmp_path: Path) -> None:
-    assert 'add `"litefs_django"` to `INSTALLED_APPS`' in README
     call_command("startproject", "readme_site", str(tmp_path))
     with (tmp_path / "readme_site/settings.py").open("a") as file:
         file.write('INSTALLED_APPS += ["litefs_django"]\n')

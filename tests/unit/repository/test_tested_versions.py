@@ -9,6 +9,7 @@ from packaging.version import Version
 
 from litefs_django.system.tested_versions import FIRST_UNTESTED
 from tests.support.machine import ROOT
+from tests.support.markdown import section
 
 LIMITS = [f"{name}<{limit}" for name, limit in FIRST_UNTESTED.items()]
 TOX = (ROOT / "tox.ini").read_text()
@@ -19,7 +20,7 @@ def test_ci_installs_no_later_version() -> None:
     assert [line for line in lines if not line.startswith("#")] == LIMITS
     tox = ConfigParser(interpolation=None)
     tox.read_string(TOX)
-    (command,) = [section["install_command"] for section in tox.values() if "install_command" in section]
+    (command,) = [each["install_command"] for each in tox.values() if "install_command" in each]
     assert " --constraint tests/constraints.txt " in command
 
 
@@ -39,5 +40,5 @@ def test_ci_installs_the_last_version_below_the_limit(name: str, limit: str) -> 
 
 
 def test_the_manual_has_the_limits() -> None:
-    page = (ROOT / "docs/reference/packages.md").read_text()
-    assert re.findall(r"`([\w-]+<[\d.]+)`", page) == LIMITS
+    table = section((ROOT / "docs/reference/packages.md").read_text(), "Tested versions")
+    assert re.findall(r"^\| `([^`]+)`", table, re.MULTILINE) == LIMITS

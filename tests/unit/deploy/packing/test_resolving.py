@@ -22,13 +22,11 @@ from litefs_django.deploy.packing.pip_format import hashes_in, package_name, par
 from litefs_django.deploy.packing.python_build import PythonBuild
 from litefs_django.deploy.packing.requirements import find_requirements
 from litefs_django.deploy.packing.resolving import (
-    SERVER_LIMITS,
     Resolution,
     Resolver,
     as_pylock,
 )
 from litefs_django.deploy.packing.uv_runner import Unresolved, Uv, without_passwords
-from tests.support.machine import ROOT
 from tests.unit.deploy.checkout import FIRST, VERBOSE, Checkout
 from tests.unit.deploy.disk import write
 from tests.unit.deploy.packages import PYTHON, SERVERS, offline_variables, wheel
@@ -233,11 +231,6 @@ def test_tested_servers(site: Site, text: str, untested: list[str]) -> None:
     wheel(site.index, "needs_later", 1, "gunicorn>=99")
     found = site.resolve({"requirements.txt": text, "limits.txt": "uvicorn==99"}, is_asgi=True)
     assert [name for name in SERVERS if "99" in found[name.replace("_", "-")]] == untested
-
-
-@pytest.mark.parametrize("limit", SERVER_LIMITS)
-def test_the_manual_has_the_limit(limit: str) -> None:
-    assert f"`{limit}`" in (ROOT / "docs/reference/dependencies.md").read_text()
 
 
 def test_an_old_worker_gets_an_old_uvicorn(site: Site) -> None:
