@@ -69,6 +69,31 @@ open("file", "w")
     assert list(tmp_path.iterdir()) == []
 
 
+def test_each_change_of_a_file_has_an_audit_event(tmp_path: Path) -> None:
+    """The hook of a deployed server gets each event before the change, and its exception cancels the change."""
+    program = """
+import os, sqlite3, sys
+def hook(event, arguments):
+    if arguments and arguments[0] in ("old", "new"):
+        raise PermissionError(event)
+sys.addaudithook(hook)
+for call in (
+    lambda: os.open("new", os.O_CREAT),
+    lambda: os.mkdir("new"),
+    lambda: sqlite3.connect("new"),
+    lambda: os.replace("old", "new"),
+    lambda: os.unlink("old"),
+):
+    try:
+        call()
+    except PermissionError as error:
+        print(error)
+"""
+    (tmp_path / "old").touch()
+    assert run(program, tmp_path) == ["open", "os.mkdir", "sqlite3.connect", "os.rename", "os.remove"]
+    assert os.listdir(tmp_path) == ["old"]
+
+
 def test_the_settings_of_a_process(tmp_path: Path) -> None:
     program = """
 import ctypes, sys, threading
