@@ -2,6 +2,7 @@
 
 import asyncio
 import inspect
+import signal
 import threading
 from collections.abc import Iterator
 
@@ -35,6 +36,22 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
 def _read_settings_again() -> None:
     """An earlier test, or a thread that it has started, may have left its own settings in the cache."""
     site_conf.read.cache_clear()
+
+
+@pytest.fixture(autouse=True)
+def _keep_signals() -> Iterator[None]:
+    """The programs of all later tests would inherit an ignored signal, and a test that stops one would hang."""
+    before = _ignored_signals()
+    yield
+    added = _ignored_signals() - before
+    for number in added:
+        signal.signal(number, signal.SIG_DFL)
+    assert not added, "The test has left these signals ignored."
+
+
+def _ignored_signals() -> set[signal.Signals]:
+    numbers = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
+    return {number for number in numbers if signal.getsignal(number) is signal.SIG_IGN}
 
 
 @pytest.fixture(autouse=True)

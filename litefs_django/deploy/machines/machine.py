@@ -349,4 +349,4 @@ def _end(process: subprocess.Popen[bytes]) -> None:
         process.stdin.close()
         with suppress(subprocess.TimeoutExpired):
             process.wait(2)
-        process.terminate()
+        process.kill()  # ssh inherits an ignored SIGTERM, and would then wait for the machine's last step

@@ -130,7 +130,11 @@ def test_no_step_gets_half_of_its_input(machine: Machine, site: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_change_of_the_data_outlives_its_connection(machine: Machine, site: Path, lock: ExitStack) -> None:
+def test_a_change_of_the_data_outlives_its_connection(site: Path, lock: ExitStack) -> None:
+    """The deploy ends its connection also if it has inherited an ignored SIGTERM."""
+    write(site.parent, {"bin/ssh": _PROGRAMS["bin/ssh"].replace("exec env", "trap '' TERM; exec env")})
+    machine = Machine("web1", "host", is_witness=False)
+    machine.lock("token", "someone", lock)
     script = f"touch {site}/begun; until [ -e {site}/go ]; do sleep 0.01; done; echo text; echo more >&2"
     with start(machine, "change_data", "old", "", "2", "sh", "-c", script) as change:
         try:
