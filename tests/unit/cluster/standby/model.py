@@ -14,7 +14,7 @@ import argparse
 import random
 import sys
 from collections.abc import Iterable, Iterator, Sequence
-from functools import cache
+from functools import cache, lru_cache
 from itertools import combinations
 from typing import NamedTuple
 
@@ -46,6 +46,7 @@ MISTAKES_OF_FIVE = ("insists on a replaced history", "one standby", "the first c
 MISTAKES_OF_OUTCOMES = ("any start decides", "compares after following", "fetches from any node")
 
 _MAX_STEPS = 150
+_CACHED = 100_000  # results of a function whose arguments recur in many states
 
 
 class Limits(NamedTuple):
@@ -215,9 +216,12 @@ class Cluster(NamedTuple):
         return self.nodes[NAMES.index(name)]
 
     def changed(self, name: str, **fields: object) -> Cluster:
+        return self.with_node(name, self.node(name)._replace(**fields))
+
+    def with_node(self, name: str, node: Node) -> Cluster:
         index = NAMES.index(name)
-        node = self.nodes[index]._replace(**fields)
-        return self._replace(nodes=(*self.nodes[:index], node, *self.nodes[index + 1 :]))
+        nodes = (*self.nodes[:index], node, *self.nodes[index + 1 :])
+        return self._make((nodes, *self[1:]))  # much quicker than _replace
 
 
 def is_prefix(one: History, other: History) -> bool:
@@ -268,10 +272,10 @@ def _work(cluster: Cluster, role: str, primary: Primary, limits: Limits, mistake
             is_early = mistake == "confirms from memory" and node.lacked is None
             yield _report(after, role, name, new) if is_early else after
         if node.follows == primary.grant and node.lacked is None and node.received != node.arrived:
-            yield _report(cluster.changed(name, **node.spooled(node.arrived)._asdict()), role, name, node.arrived)
+            yield _report(cluster.with_node(name, node.spooled(node.arrived)), role, name, node.arrived)
         if node.follows == primary.grant and node.lacked is not None and _has_applied(node, node.lacked, mistake):
             emptied = node._replace(received=node.applied, spool_start=len(node.applied), is_outdated=False)
-            yield _report(cluster.changed(name, **emptied._replace(lacked=None)._asdict()), role, name, node.applied)
+            yield _report(cluster.with_node(name, emptied._replace(lacked=None)), role, name, node.applied)
     yield from _acknowledge(cluster, primary, limits, mistake)
 
 
@@ -300,20 +304,12 @@ def _acknowledge(cluster: Cluster, primary: Primary, limits: Limits, mistake: st
 
 def _decide(cluster: Cluster, name: str, mistake: str) -> Cluster:
     """Let a node compare the starts with its files, and end the commits whose outcome is settled."""
+    if all(each.name != name for each in cluster.waiting):
+        return cluster
     own = cluster.node(name).applied
-    starts = [
-        StartPositions(
-            grant=it.grant,
-            node="",
-            positions=positions(it.history) or {DATABASE: f"{0:016x}/{0:016x}"},
-            is_confirmed=it.is_confirmed or mistake == "any start decides",
-        )
-        for it in cluster.starts
-    ]
     waiting = [each for each in cluster.waiting if each.name != name]
     for each in (each for each in cluster.waiting if each.name == name):
-        before = GrantOutcome(compared=each.compared, kept=None if each.kept is None else {DATABASE: each.kept})
-        after = before.after(starts, lambda _, at: not at.txid or parsed(own[: at.txid]).get(DATABASE) == at)
+        after = _outcome(each, cluster.starts, own, mistake)
         if after.is_settled:
             verdicts = {number: after.is_saved(DATABASE, txid) for number, txid in each.commits}
             cluster = cluster._replace(
@@ -324,6 +320,21 @@ def _decide(cluster: Cluster, name: str, mistake: str) -> Cluster:
             kept = None if after.kept is None else after.kept.get(DATABASE, 0)
             waiting.append(each._replace(compared=after.compared, kept=kept))
     return cluster._replace(waiting=tuple(sorted(waiting, key=lambda each: each.grant)))
+
+
+@cache
+def _outcome(waiting: Waiting, starts: tuple[Start, ...], own: History, mistake: str) -> GrantOutcome:
+    known = [
+        StartPositions(
+            grant=it.grant,
+            node="",
+            positions=positions(it.history) or {DATABASE: f"{0:016x}/{0:016x}"},
+            is_confirmed=it.is_confirmed or mistake == "any start decides",
+        )
+        for it in starts
+    ]
+    before = GrantOutcome(compared=waiting.compared, kept=None if waiting.kept is None else {DATABASE: waiting.kept})
+    return before.after(known, lambda _, at: not at.txid or parsed(own[: at.txid]).get(DATABASE) == at)
 
 
 def _has_applied(node: Node, lacked: History, mistake: str) -> bool:
@@ -367,7 +378,7 @@ def _use_image(cluster: Cluster, limits: Limits) -> Iterator[Cluster]:
     name, image = cluster.image
     settled = min((node.stored.settled for node in cluster.nodes), key=len)
     if not _leads(cluster, name) and len(image.replayed()) < len(settled):
-        restored = cluster.changed(name, **image._asdict())
+        restored = cluster.with_node(name, image)
         restored = restored._replace(primary=_disconnected(cluster.primary, name), old=_disconnected(cluster.old, name))
         yield restored._replace(is_restored=True, acknowledged=cluster.acknowledged & set(settled))
 
@@ -441,21 +452,21 @@ def _lose_lease(cluster: Cluster, primary: Primary, mistake: str) -> Iterator[Cl
     """The primary is cut off, or stops in an orderly way."""
     if cluster.old is None:
         yield cluster._replace(primary=None, old=primary)
-    stopped = primary.stopped or _stopped_record(cluster, primary, mistake)
+    stopped = primary.stopped or _stopped_record(primary, cluster.node(primary.name).applied, mistake)
     yield cluster._replace(primary=None, record=stopped)
     if primary.stopped is None and len(primary.records) > 1:
         # The proposed record may become valid before the release.
         yield cluster._replace(primary=primary._replace(stopped=stopped))
 
 
-def _stopped_record(cluster: Cluster, primary: Primary, mistake: str) -> Record:
+@lru_cache(_CACHED)
+def _stopped_record(primary: Primary, own: History, mistake: str) -> Record:
     valid, *proposed = primary.records
     reports = {name: received for name, _, received in primary.reports}
     common = min((reports.get(name, ()) for name in valid.nodes if name != primary.name), key=len, default=())
     confirmed = None if mistake == "stops without its standbys" else parsed(common)
-    final = positions(cluster.node(primary.name).applied)
     base = valid.in_sync().after_proposals([each.in_sync() for each in proposed])
-    return valid.changed_to(base.stopped(primary.name, final, confirmed))
+    return valid.changed_to(base.stopped(primary.name, positions(own), confirmed))
 
 
 def _elect(cluster: Cluster, majority: Sequence[str], limits: Limits, mistake: str) -> Iterator[Cluster]:
@@ -474,11 +485,8 @@ def _elect(cluster: Cluster, majority: Sequence[str], limits: Limits, mistake: s
         own = _before_election(node, mistake)
         if mistake == "anybody wins" or _allows(valid, name, node, mistake):
             grant = cluster.grants + 1
-            copies = {other: parsed(cluster.node(other).applied) for other in majority if other in limits.data_nodes}
-            proposed = valid.in_sync()
-            if mistake != "stops without its standbys":
-                proposed = proposed.with_complete(copies)
-            record = valid.changed_to(proposed.in_term(term).granted(name))
+            copies = tuple((other, cluster.node(other).applied) for other in majority if other in limits.data_nodes)
+            record = _granted_record(valid, name, copies, term, mistake)
             primary = Primary(name=name, grant=grant, records=(record,), since=record.version)
             old = cluster.old if cluster.old is not None and cluster.old.name != name else None
             sources = [
@@ -489,6 +497,14 @@ def _elect(cluster: Cluster, majority: Sequence[str], limits: Limits, mistake: s
                 winner = cluster.changed(name, follows=0, applied=history, arrived=history, has_data=True)
                 winner = winner._replace(primary=primary, record=record, old=old, grants=grant)
                 yield _begin_grant(winner, name) if limits.outcomes else winner
+
+
+@lru_cache(_CACHED)
+def _granted_record(valid: Record, name: str, copies: Iterable[tuple[str, History]], term: int, mistake: str) -> Record:
+    proposed = valid.in_sync()
+    if mistake != "stops without its standbys":
+        proposed = proposed.with_complete({other: parsed(history) for other, history in copies})
+    return valid.changed_to(proposed.in_term(term).granted(name))
 
 
 def _begin_grant(cluster: Cluster, name: str) -> Cluster:
@@ -503,6 +519,7 @@ def _before_election(node: Node, mistake: str) -> History:
     return node.applied if mistake in ("no replay", "ignores what was received") else node.replayed()
 
 
+@lru_cache(_CACHED)
 def _allows(record: Record, name: str, node: Node, mistake: str) -> bool:
     own = _before_election(node, mistake)
     received = own if mistake == "ignores what was received" else node.received
@@ -527,7 +544,7 @@ def _fail(cluster: Cluster, limits: Limits, mistake: str) -> Iterator[Cluster]:
     for name in limits.data_nodes:
         node = cluster.node(name)
         # One machine, or all its processes.
-        yield failed.changed(name, **node.restarted()._asdict())._replace(
+        yield failed.with_node(name, node.restarted())._replace(
             primary=None if cluster.primary is not None and cluster.primary.name == name else cluster.primary,
             old=None if cluster.old is not None and cluster.old.name == name else cluster.old,
             waiting=tuple(each for each in cluster.waiting if each.name != name),
@@ -595,11 +612,14 @@ def _contradicts_a_commit(cluster: Cluster) -> bool:
 
 def has_no_successor(cluster: Cluster, limits: Limits, mistake: str) -> bool:
     """Return True if a majority could not continue after a power cut, although there were enough standbys."""
-    if cluster.is_restored:
-        return False
-    for names in combinations(limits.names, limits.nodes // 2 + 1):
-        record = _newest(cluster.node(name).stored for name in names)
-        if record.is_full and not any(_allows(record, name, cluster.node(name), mistake) for name in names):
+    return not cluster.is_restored and _has_stuck_majority(cluster.nodes, limits, mistake)
+
+
+@lru_cache(_CACHED)
+def _has_stuck_majority(nodes: tuple[Node, ...], limits: Limits, mistake: str) -> bool:
+    for majority in combinations(zip(limits.names, nodes, strict=True), limits.nodes // 2 + 1):
+        record = _newest(node.stored for _, node in majority)
+        if record.is_full and not any(_allows(record, name, node, mistake) for name, node in majority):
             return True
     return False
 
