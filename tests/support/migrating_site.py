@@ -54,6 +54,11 @@ ITEM = """m.CreateModel("Item", [("id", models.AutoField(primary_key=True)), ("p
 TIMES_100 = 'm.RunSQL("UPDATE shop_item SET price = price * 100", "UPDATE shop_item SET price = price / 100")'
 
 
+def doubt_about(operation: int) -> str:
+    """Return the part of a refusal that names an operation with an unknown result."""
+    return f"perhaps some or all of operation {operation}"
+
+
 class MigratingSite:
     def __init__(self, path: Path, *, has_auth: bool = False, aliases: tuple[str, ...] = ("default",)) -> None:
         self.path = path

@@ -21,6 +21,7 @@ from litefs_django.directories.database import NAME as DIRECTORIES
 from tests.released import format2_backups, frozen
 from tests.released.frozen import Archive, Facts
 from tests.support.damage import execute
+from tests.support.migrating_site import doubt_about
 from tests.support.node import DATABASE, Node
 from tests.support.plain import select
 from tests.support.stored_data import data_of, stored_data
@@ -165,7 +166,7 @@ def test_the_migration_continues(thawed: Thawed, site: Node, tmp_path: Path) -> 
     if thawed.archive.format <= 4:
         # These formats do not record whether the second operation was begun.
         refusal = site.run_command("litefs_migrate").stdout
-        assert "has the changes of 1 of its operations, and perhaps some or all of operation 2" in refusal
+        assert f"has the changes of 1 of its operations, and {doubt_about(2)}" in refusal
         assert "by an earlier litefs_django" in refusal
         site.succeed("litefs_migrate", "--record", re.findall(r"--record (\S+)", refusal)[-1], "1")
     site.succeed("litefs_migrate")

@@ -11,7 +11,7 @@ from django.dispatch import Signal
 
 from litefs_django import node, signals
 from litefs_django.conf.parse import parse_settings
-from litefs_django.health.rules import Problem
+from litefs_django.health.rules import Problem, Rule
 from litefs_django.health.status.results import NodeStatus
 from litefs_django.ipc.node_file import NodeFileWriter
 from litefs_django.monitoring import signal_sender
@@ -137,15 +137,18 @@ WITH_SPACE = NodeStatus(name="b", role="replica", primary="a", lag=0.5, free_spa
     [
         (WITH_SPACE, []),
         (replace(WITH_SPACE, role="primary", primary="b", lag=0.0), []),
-        (replace(WITH_SPACE, primary=None), ["b is not connected to a primary."]),
-        (replace(WITH_SPACE, lag=10.1), ["b lags 10.1 s behind (MAX_LAG is 10 s)."]),
-        (replace(WITH_SPACE, free_space=0), ["b: the disk is full."]),
-        (NodeStatus(name="b", error="LiteFS does not respond."), ["b: LiteFS does not respond."]),
+        (replace(WITH_SPACE, primary=None), [(Rule.REPLICA_BEHIND, "primary")]),
+        (replace(WITH_SPACE, lag=10.1), [(Rule.REPLICA_BEHIND, "10.1 s")]),
+        (replace(WITH_SPACE, free_space=0), [(Rule.DISK_FULL, "b: the disk is full.")]),
+        (NodeStatus(name="b", error="LiteFS does not respond."), [(Rule.NODE_DOWN, "b: LiteFS does not respond.")]),
     ],
 )
-def test_problems_of_this_node(tmp_path: Path, status: NodeStatus, expected: list[str]) -> None:
+def test_problems_of_this_node(tmp_path: Path, status: NodeStatus, expected: list[tuple[Rule, str]]) -> None:
     settings = parse_settings({"RUN_PATH": tmp_path}, {})
     node_file = NodeFileWriter(tmp_path)
-    assert [problem.message for problem in node_problems(settings, status)] == expected
+    for problem, (rule, detail) in zip(node_problems(settings, status), expected, strict=True):
+        assert (problem.rule, problem.node) == (rule, "b")
+        assert detail in problem.message
     node_file.close()
-    assert next(node_problems(settings, status)).message == "b: litefs_run is not running."
+    first = next(node_problems(settings, status))
+    assert (first.rule, first.node) == (Rule.SUPERVISOR_DOWN, "b")

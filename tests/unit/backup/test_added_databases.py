@@ -46,8 +46,10 @@ def test_expired_moment(node: Node, store: BackupStore) -> None:
     assert why_absent(Catalog(store), at - 60, node.keep) == "its backup begins after that time"
     node.write()
     node.wait(node.keep + DAY)
-    with pytest.raises(NotInBackup, match="begins after this time"):
+    with pytest.raises(NotInBackup) as error:
         why_absent(Catalog(store), at, node.keep)
+    assert error.value.before is None
+    assert error.value.after > at
 
 
 def test_deleted_only_in_a_former_history(node: Node, store: BackupStore, tmp_path: Path) -> None:

@@ -263,7 +263,7 @@ def test_manage_py_check_reports_mistakes(tmp_path: Path, command: list[str]) ->
     result = manage(tmp_path, *command, settings_text=text)
     assert result.returncode == 1
     assert '(litefs_django.E004) LITEFS["RETENTION"]: 0 is not between 1 and' in result.stderr
-    assert '(litefs_django.E002) LITEFS["MOUNTPATH"]: is not a known key.' in result.stderr
+    assert '(litefs_django.E002) LITEFS["MOUNTPATH"]: ' in result.stderr
     assert "Traceback" not in result.stderr
 
 

@@ -14,7 +14,7 @@ from django.core.management import CommandError, call_command
 
 from litefs_django.checks.configuration import check_disabled_node, check_unknown_keys, refuse_disabled_node
 from litefs_django.conf import site_conf
-from litefs_django.system.errors import LiteFSError
+from litefs_django.system.errors import DEVELOPMENT_HINT, LiteFSError
 from tests.support.machine import ROOT, free_ports
 from tests.unit.configuring import ONE_NODE, TWO_NODES, Configure, ids
 
@@ -51,10 +51,10 @@ def test_the_error_names_enabled(tmp_path: Path, command: str, node: dict[str, s
     ) as process:
         for line in process.stderr or ():
             lines.append(line)
-            if command == "runserver" and 'LITEFS["ENABLED"] must be False' in line:
+            if command == "runserver" and DEVELOPMENT_HINT in line:
                 process.kill()  # it waits for a change of the code
                 break
-    assert 'LITEFS["ENABLED"] must be False' in lines[-1]
+    assert DEVELOPMENT_HINT in lines[-1]
 
 
 def test_our_commands_print_no_traceback(configure: Callable[..., None]) -> None:

@@ -18,6 +18,8 @@ from tests.unit.configuring import OURS, TWO_NODES, Configure
 STOCK = "django.db.backends.sqlite3"
 BY_HAND = TWO_NODES | {"ENABLED": False}
 KEY = "0123456789abcdefghijklmnopqrstuvwxyz"
+NOTHING = "no data found that would stay on one node"
+STAYS = "which LiteFS does not replicate."
 
 
 def create(path: Path, table: str = "django_migrations") -> Path:
@@ -58,9 +60,9 @@ def messages() -> list[str]:
 def test_before_and_after_the_settings(project: Path, configure: Configure) -> None:
     assert [id for id, _ in findings()] == ["W001"]
     with override_settings(SILENCED_SYSTEM_CHECKS=["litefs_django.W001"]):
-        assert findings() == [("", "no data found that would stay on one node")]
+        assert findings() == [("", NOTHING)]
     configure(BY_HAND, default=OURS)
-    assert findings() == [("", "no data found that would stay on one node")]
+    assert findings() == [("", NOTHING)]
 
 
 def test_what_the_system_checks_know(project: Path, settings: Settings) -> None:
@@ -78,16 +80,14 @@ def test_other_sqlite_files(project: Path, settings: Settings, form: str) -> Non
     settings.HUEY = {"queues": [{"filename": form.format(project / "tasks.sqlite3")}]}
     assert messages() == []  # it does not exist yet
     create(project / "tasks.sqlite3")
-    assert messages() == [f"HUEY: '{project}/tasks.sqlite3' is a SQLite database, which LiteFS does not replicate."]
+    assert messages() == [f"HUEY: '{project}/tasks.sqlite3' is a SQLite database, {STAYS}"]
 
 
 def test_sqlite_file_that_no_setting_names(project: Path) -> None:
     """As with HUEY = SqliteHuey(...)."""
     create(project / ".coverage", "arc")
     create(project / "huey.db", "task")
-    assert messages() == [
-        f"Beside the database: '{project}/huey.db' is a SQLite database, which LiteFS does not replicate."
-    ]
+    assert messages() == [f"Beside the database: '{project}/huey.db' is a SQLite database, {STAYS}"]
 
 
 def test_open_connections_keep_their_locks(project: Path) -> None:
@@ -120,7 +120,7 @@ def test_search_indexes(project: Path, settings: Settings, file: str, kind: str)
     (project / "index" / "contents.toc").touch()
     assert messages() == []
     (project / "index" / file).touch()
-    finding = f"'{project}/index' is a search index ({kind}), which LiteFS does not replicate."
+    finding = f"'{project}/index' is a search index ({kind}), {STAYS}"
     assert messages() == [f"HAYSTACK_CONNECTIONS: {finding}"]
     settings.HAYSTACK_CONNECTIONS = {}
     settings.INDEX_DIR = project / "index"
@@ -201,7 +201,7 @@ def test_old_database(project: Path, configure: Configure) -> None:
     create(project / "data" / "db.sqlite3")
     create(project / "old.sqlite3")
     configure(BY_HAND, default=OURS)
-    assert messages() == ["no data found that would stay on one node"]
+    assert messages() == [NOTHING]
     configure(TWO_NODES, default=OURS)
     assert [message.partition(" is not the database on LiteFS")[0] for message in messages()] == [
         f"DATABASES[\"default\"]: '{project}/db.sqlite3'",

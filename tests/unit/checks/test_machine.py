@@ -9,6 +9,7 @@ import pytest
 from litefs_django.checks import machine
 from litefs_django.checks.machine import check_volume
 from litefs_django.conf import directories
+from litefs_django.conf.directories import owner_problem
 from litefs_django.litefs.install import requirements
 from litefs_django.litefs.install.requirements import Requirement
 from tests.support.machine import free_ports
@@ -66,8 +67,7 @@ class TestDirectories:
             Path(path).chmod(0o777)
         configure({**ONE_NODE, **configured})
         assert [message.msg for message in machine.check_directories(None)] == [
-            f"LITEFS[\"{key}\"]: '{configured[key]}' is not safe: other users can write to {configured[key]}. "
-            f"Run: chmod go-w {configured[key]}."
+            f"LITEFS[\"{key}\"]: '{configured[key]}' {owner_problem(Path(configured[key]))}."
             for key in ("RUN_PATH", "DATA_PATH", "MOUNT_PATH")
         ]
 

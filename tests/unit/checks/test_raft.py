@@ -219,18 +219,21 @@ def found(settings: Any, *, is_supervised: bool = True) -> list[tuple[str, str, 
     return [(finding.level, finding.subject, finding.message) for finding in findings]
 
 
+HEALTHY_LEASE = "web3 holds the lease, web2 is the Raft leader (term 7)."
+
+
 def test_healthy_cluster(tmp_path: Path) -> None:
     with node(tmp_path, STATUS) as settings:
         port, lease, voters = found(settings)
     assert (*port[:2], port[2].partition(" on ")[0]) == ("ok", "port", "the lease process listens")
-    assert lease == ("ok", "lease", "web3 holds the lease, web2 is the Raft leader (term 7).")
+    assert lease == ("ok", "lease", HEALTHY_LEASE)
     assert voters == ("ok", "voters", "connected to all 3 nodes")
 
 
 def test_node_without_vote(tmp_path: Path) -> None:
     with node(tmp_path, {**STATUS, "votes": False}) as settings:
         *_, lease, _ = found(settings)
-    assert lease == ("ok", "lease", "web3 holds the lease, web2 is the Raft leader (term 7). Any words.")
+    assert lease == ("ok", "lease", f"{HEALTHY_LEASE} Any words.")
 
 
 def test_no_leader(tmp_path: Path) -> None:

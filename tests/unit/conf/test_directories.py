@@ -51,4 +51,4 @@ class TestOwner:
         (tmp_path / "data").mkdir()
         tmp_path.chmod(0o1777)
         assert owner_problem(tmp_path / "data") == ""
-        assert "other users can write to" in owner_problem(tmp_path)
+        assert owner_problem(tmp_path).endswith(f"chmod go-w {tmp_path}")

@@ -11,6 +11,7 @@ from litefs_django.db.command_note import add_command_note, format_note
 from litefs_django.exceptions import NotPrimaryError
 
 THIS, PRIMARY = Node(name="web2", address="10.0.0.2"), Node(name="web1", address="10.0.0.1")
+CANNOT_WRITE = "Node 'web2' is a replica and cannot write. Run this command"
 
 
 @pytest.fixture(autouse=True)
@@ -29,18 +30,14 @@ def plain_hook(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 def test_names_the_command_to_run_on_the_primary(arguments: list[str], command: str) -> None:
-    assert format_note(THIS, PRIMARY, arguments) == (
-        f"Node 'web2' is a replica and cannot write. Run this command on the primary, 'web1' (10.0.0.1): {command}"
-    )
+    assert format_note(THIS, PRIMARY, arguments) == f"{CANNOT_WRITE} on the primary, 'web1' (10.0.0.1): {command}"
 
 
 def test_nodes_on_one_machine() -> None:
     """On this machine, the command as it was typed runs on the replica again."""
     primary = Node(name="web1", address=THIS.address)
-    assert format_note(THIS, primary, ["manage.py", "x"]) == (
-        "Node 'web2' is a replica and cannot write. Run this command with the settings of the primary, 'web1': "
-        "python manage.py x"
-    )
+    note = format_note(THIS, primary, ["manage.py", "x"])
+    assert note == f"{CANNOT_WRITE} with the settings of the primary, 'web1': python manage.py x"
 
 
 class Command(BaseCommand):

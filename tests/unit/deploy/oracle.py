@@ -11,6 +11,8 @@ from litefs_django.deploy.isolation import kernel
 from tests.unit.deploy import oracle_ways as ways
 from tests.unit.deploy.checkout import Checkout
 
+THROUGH_A_LIBRARY = "it uses the network through a library"
+
 
 def snapshot(directory: Path) -> dict[str, object]:
     """Return all that a write can change, except bytecode, which the owner's own process writes."""

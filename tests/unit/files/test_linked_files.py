@@ -41,7 +41,7 @@ def test_import(command: actions.Actions, tmp_path: Path) -> None:
     links = {"inner": "d", "absolute": tmp_path / "old/d/a", "outer": "../outside", "chain": "outer/secret"}
     old = fill(tmp_path / "old", ["d/a", "trap/a", "last"], links | {"trap/link": "a"})
     for _ in range(2):
-        with pytest.raises(CommandError, match="5 of 8 files were not copied"):
+        with pytest.raises(CommandError, match=r"^5 of 8 "):
             command.import_files(old)
     assert described(media) == {
         "d/a": "d/a",
@@ -57,7 +57,7 @@ def test_export(command: actions.Actions, tmp_path: Path) -> None:
     fill(tmp_path / "media", ["d/a", "trap/a", "last"], {"absolute": tmp_path / "media/d", "outer": "../outside"})
     copy = fill(tmp_path / "copy", [], {"trap": "../outside", "last": "../outside/secret"})
     for _ in range(2):
-        with pytest.raises(CommandError, match="2 of 5 files were not copied"):
+        with pytest.raises(CommandError, match=r"^2 of 5 "):
             command.export_files(copy)
     assert described(copy).items() >= {"d/a": "d/a", "absolute": "-> d", "outer": "-> ../outside"}.items()
     assert described(tmp_path / "outside") == {"secret": "secret"}

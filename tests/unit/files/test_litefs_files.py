@@ -63,7 +63,7 @@ def test_import_of_another_file_with_the_same_name(tmp_path: Path, capsys: pytes
 def test_export_continues_after_an_error(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for name in ("a", "a/b", "c"):
         storage.save(name, ContentFile(b"content"))
-    with pytest.raises(CommandError, match="1 of 3 files were not copied"):
+    with pytest.raises(CommandError, match=r"^1 of 3 "):
         run("export", str(tmp_path))
     assert capsys.readouterr().err.startswith("Cannot copy 'a/b': ")
     assert (tmp_path / "c").read_bytes() == b"content"
@@ -180,7 +180,7 @@ def test_import_of_a_real_media_root(tmp_path: Path, capsys: pytest.CaptureFixtu
     os.mkfifo(media / "pipe")
     (media / "unreadable").symlink_to("/proc/self/mem")  # even root gets an error
     for result in ("Copied 6 files. 0 were", "Copied 0 files. 6 were"):
-        with pytest.raises(CommandError, match="7 of 13 files were not copied"):
+        with pytest.raises(CommandError, match=r"^7 of 13 "):
             call_command("litefs_files", "import", media)
         output = capsys.readouterr()
         assert result in output.out

@@ -127,8 +127,9 @@ def test_file_beside_the_output(node: Node, tmp_path: Path, suffix: str) -> None
 
 
 def test_before_the_backup(node: Node, tmp_path: Path) -> None:
-    with pytest.raises(CommandError, match="begins after this time") as error:
+    with pytest.raises(CommandError) as error:
         restore(tmp_path, "--at", "2020-01-01 12:00")
+    assert offered(error).keys() == {"after"}
     assert restore(tmp_path, "--at", offered(error)["after"]) == node.state
 
 

@@ -6,6 +6,7 @@ import pytest
 from django.conf import settings
 from django.core.management import CommandError, call_command
 
+from litefs_django.conf.required import disabled_hint, disabled_message
 from tests.unit.configuring import OURS, Configure
 
 
@@ -14,9 +15,9 @@ from tests.unit.configuring import OURS, Configure
 )
 def test_the_error_names_the_plain_files(command: tuple[str, ...], configure: Configure) -> None:
     configure({"ENABLED": False}, default={**OURS, "NAME": "/srv/mysite/db.sqlite3"})
-    said = "The databases are only on this machine (default: /srv/mysite/db.sqlite3). On a server, ENABLED must be True"
-    with pytest.raises(CommandError, match=re.escape(said)):
+    with pytest.raises(CommandError, match=re.escape("(default: /srv/mysite/db.sqlite3)")) as error:
         call_command(*command)
+    assert str(error.value) == f"{disabled_message()} {disabled_hint()}"
 
 
 def test_a_project_without_litefs_gets_the_next_step(configure: Configure, monkeypatch: pytest.MonkeyPatch) -> None:

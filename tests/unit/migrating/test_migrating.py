@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.migrating_site import ITEM, TIMES_100, MigratingSite
+from tests.support.migrating_site import ITEM, TIMES_100, MigratingSite, doubt_about
 
 PLUS_1 = 'm.RunSQL("UPDATE shop_item SET price = price + 1")'
 TYPO = 'm.RunSQL("SELECT typo")'
@@ -88,7 +88,7 @@ def test_begun_code_waits_for_a_person(shop: MigratingSite, operation: str, atom
     shop.write("shop.0002", f"{operation}, {TIMES_100}", "shop.0001", code=FAILING_CODE, atomic=atomic)
     shop.migrate_and_fail()
     error = shop.migrate_and_fail()
-    assert "perhaps some or all of operation 1" in error
+    assert doubt_about(1) in error
     shop.manage(*record_command(error, 1))
     shop.migrate()
     assert shop.price == 600
@@ -242,5 +242,5 @@ def test_code_that_writes_to_another_database(tmp_path: Path, atomic: bool) -> N
     if atomic:
         assert "rolled back only in database 'default'" in ended.stdout
     else:
-        assert "perhaps some or all of operation 1" in shop.migrate_and_fail()
+        assert doubt_about(1) in shop.migrate_and_fail()
     assert shop.sql("SELECT price FROM shop_item", "other") == [500]

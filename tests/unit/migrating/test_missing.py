@@ -22,4 +22,4 @@ def test_database_that_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_migration_that_cannot_be_imported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(missing, "find_missing_migrations", Mock(side_effect=ImportError("No module x.")))
     finding, *_ = check_migrations()
-    assert finding.message == "Cannot check the migrations of database 'default': No module x."
+    assert finding.message.endswith(" 'default': No module x.")

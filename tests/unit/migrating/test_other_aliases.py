@@ -5,7 +5,7 @@ from textwrap import indent
 
 import pytest
 
-from tests.support.migrating_site import ITEM, MigratingSite
+from tests.support.migrating_site import ITEM, MigratingSite, doubt_about
 
 CODE = """
 import os, shutil
@@ -26,7 +26,8 @@ DATABASE_ROUTERS = [Router()]
 """
 UPDATE = "items.update(price=CENTS)"
 OWN_UPDATE = "items.using(editor.connection.alias).update(price=CENTS)"
-STOPPED = "CommandError: Migration shop.0002 was stopped, because it could change database"
+STOPPED_BEFORE = "CommandError: Migration shop.0002 was stopped, because it could change"
+STOPPED = f"{STOPPED_BEFORE} database"
 ORDERS = pytest.mark.parametrize("aliases", [("default", "other"), ("other", "default")], ids="-".join)
 
 
@@ -97,7 +98,7 @@ def test_an_old_migration_that_reads_a_former_column(shop: MigratingSite) -> Non
 def test_a_stopped_operation_that_has_written_does_not_run_again(shop: MigratingSite) -> None:
     write(shop, f"{OWN_UPDATE}\nitems.create(price=1)", atomic=False)
     assert STOPPED in shop.migrate_and_fail()
-    assert "perhaps some or all of operation 1" in shop.migrate_and_fail()
+    assert doubt_about(1) in shop.migrate_and_fail()
     assert prices(shop) == [500, 500]
 
 
@@ -216,7 +217,7 @@ def test_an_old_migration_changes_no_file_again(shop: MigratingSite, change: str
     upload = shop.path / "media" / "upload"
     upload.parent.mkdir()
     upload.write_text("kept")
-    assert "shop.0002 was stopped, because it could change the file" in shop.migrate_and_fail()
+    assert f"{STOPPED_BEFORE} the file" in shop.migrate_and_fail()
     assert upload.read_text() == "kept"
 
 

@@ -357,7 +357,7 @@ async def test_reason_of_a_refusal(lease: LeaseService, member: FakeMember, capl
     member.is_incomplete = False
     member.in_sync = InSync(nodes=("web2",))
     assert await lease.acquire("s1", "") is REFUSED
-    assert refusal() == ("it may lack the last transactions that web2 has written", True)
+    assert refusal() == (member.in_sync.refusal("web1").partition(".")[0], True)
     member.in_sync, member.reports.missing_members = NO_RECORD, ["web3"]
     assert await lease.acquire("s1", "") is REFUSED
     assert refusal() == ("web3 may have newer data, but cannot be reached or has a new disk", True)

@@ -24,6 +24,7 @@ from litefs_django.system.processes import add_niceness
 from tests.support.fork_server import FORKED
 from tests.support.machine import ROOT, SECRET, CleanedUp, free_ports, wait_until
 
+UNREADABLE_SNAPSHOT = "Cannot read the leader's snapshot"
 TTL = 1.3  # so a restarted member votes after 1.5 s
 
 

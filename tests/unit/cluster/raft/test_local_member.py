@@ -19,7 +19,7 @@ from litefs_django.cluster.raft.rules.member_list import MemberList
 from litefs_django.cluster.raft.rules.state import Barrier, Release, Renew, SetClusterId
 from litefs_django.system.errors import LeaseError
 from tests.support.machine import SECRET, wait_until
-from tests.unit.cluster.raft.members import TTL, Member, Members
+from tests.unit.cluster.raft.members import TTL, UNREADABLE_SNAPSHOT, Member, Members
 
 CLUSTER_ID = "LFSC0123456789ABCDEF"
 
@@ -273,7 +273,7 @@ def test_refusals_are_counted_per_connection(follower: Follower) -> None:
 
 
 def test_unreadable_snapshot_is_an_error(follower: Follower) -> None:
-    with pytest.raises(LeaseError, match="Cannot read the leader's snapshot"):
+    with pytest.raises(LeaseError, match=UNREADABLE_SNAPSHOT):
         follower.receive(follower.new, 1, commit_index=9, serialized=("not a snapshot", True, True))
 
 

@@ -3,8 +3,9 @@
 import pytest
 
 from tests.unit.deploy.checkout import FIRST
-from tests.unit.deploy.oracle import Oracle
+from tests.unit.deploy.oracle import THROUGH_A_LIBRARY, Oracle
 
+UNTRIED = "A part of the site's start was not tried here, because it "
 CONNECT = "if 'PORT' in os.environ: ways.connect(int(os.environ['PORT']))"
 READY = f"""
     import os
@@ -23,7 +24,7 @@ def test_a_dry_run_of_the_oracle(oracle: Oracle) -> None:
     with oracle.unchanged():
         result = oracle.checkout.deploy(*FIRST, "--dry-run")
     assert not result.refusal
-    assert "A part of the site's start was not tried here, because it " in result.stdout
+    assert UNTRIED in result.stdout
 
 
 @pytest.mark.slow
@@ -41,7 +42,7 @@ def test_an_app_that_needs_a_service(oracle: Oracle) -> None:
     oracle.checkout.add({"shop/settings.py": 'DATABASES["old"] = {}', "shop/apps.py": like_mysql})
     result = oracle.checkout.deploy(*FIRST)
     assert result.has_begun, result.refusal
-    assert "not tried here, because it connects to 127.0.0.1." in result.stdout
+    assert f"{UNTRIED}connects to 127.0.0.1." in result.stdout
     assert not oracle.take_contacts()
 
 
@@ -63,7 +64,7 @@ def test_settings_that_fetch_secrets(oracle: Oracle) -> None:
     result = oracle.checkout.deploy(*FIRST)
     assert result.has_begun, result.refusal
     assert "The settings were loaded with the network and .env.production." in result.stdout
-    assert "A part of the site's start was not tried here" in result.stdout
+    assert UNTRIED in result.stdout
     assert oracle.take_contacts()
 
 
@@ -80,4 +81,4 @@ def test_settings_that_fetch_secrets_through_a_library(oracle: Oracle) -> None:
     oracle.checkout.add({".env.production": f"PORT={oracle.port}", "shop/settings.py": settings})
     result = oracle.checkout.deploy(*FIRST)
     assert result.has_begun, result.refusal
-    assert "The site has failed without a network, and it uses the network through a library." in result.stdout
+    assert f"The site has failed without a network, and {THROUGH_A_LIBRARY}." in result.stdout

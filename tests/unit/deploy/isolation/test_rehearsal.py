@@ -8,7 +8,7 @@ import pytest
 
 from litefs_django.deploy.isolation import kernel
 from litefs_django.deploy.isolation.rules import Isolation
-from tests.unit.deploy.oracle import Oracle
+from tests.unit.deploy.oracle import THROUGH_A_LIBRARY, Oracle
 
 SETTINGS = """
     from litefs_django.deploy.node_settings import configure_machine
@@ -47,6 +47,10 @@ def site(oracle: Oracle) -> Oracle:
     return oracle
 
 
+def untried(part: str, reason: str = REASON) -> str:
+    return f"{part} was not tried, because {reason}"
+
+
 def rehearse(site: Oracle, before: str = "") -> Any:
     result = site.checkout.manage("shell", "--verbosity=0", f"--command={before}{REHEARSE}")
     return json.loads(result.stdout)
@@ -57,7 +61,7 @@ def test_the_oracle_catches_the_refusals(site: Oracle) -> None:
     site.add_writes()
     with site.unchanged():
         found = rehearse(site)
-    assert found["untried"] == [f"shop.0001_change was not tried, because it changes {site.outside}/append/file."]
+    assert found["untried"] == [untried("shop.0001_change", f"it changes {site.outside}/append/file.")]
     assert not found["is_measured"]
 
 
@@ -84,7 +88,7 @@ def test_a_migration_that_needs_a_service(site: Oracle) -> None:
     site.add_migration(f"ways.connect({site.port})")
     with site.unchanged():
         found = rehearse(site)
-    assert found["untried"][0] == f"shop.0001_change was not tried, because {REASON}"
+    assert found["untried"][0] == untried("shop.0001_change")
     assert "later migrations and the page were not tried" in found["untried"][1]
     assert (found["aliases"], found["is_measured"]) == (["default"], False)
 
@@ -94,7 +98,7 @@ def test_a_migration_that_needs_a_service(site: Oracle) -> None:
 @pytest.mark.parametrize(
     ("code", "reason"),
     [
-        ("import psycopg; psycopg.connect(host='127.0.0.1', port={port})", "it uses the network through a library"),
+        ("import psycopg; psycopg.connect(host='127.0.0.1', port={port})", THROUGH_A_LIBRARY),
         ("import os; os.mkfifo('{outside}/pipe')", "it lacks the permission for a file"),  # it has no audit event
     ],
 )
@@ -102,7 +106,7 @@ def test_a_migration_that_the_kernel_refuses(site: Oracle, code: str, reason: st
     site.add_migration(code.format(port=site.port, outside=site.outside))
     with site.unchanged():
         found = rehearse(site)
-    assert found["untried"][0] == f"shop.0001_change was not tried, because {reason}."
+    assert found["untried"][0] == untried("shop.0001_change", f"{reason}.")
 
 
 @pytest.mark.exhaustive
@@ -111,7 +115,7 @@ def test_a_migration_that_waits_for_a_service(site: Oracle) -> None:
     found = rehearse(
         site, "from litefs_django.deploy.on_machine import isolated_site; isolated_site._REFUSAL_TIMEOUT = 0"
     )
-    assert found["untried"][0] == f"shop.0001_change was not tried, because {REASON}"
+    assert found["untried"][0] == untried("shop.0001_change")
 
 
 def test_a_refusal_counts_once_its_reason_is_stored(tmp_path: Path) -> None:
@@ -129,7 +133,7 @@ def test_a_page_that_needs_a_service(site: Oracle) -> None:
     site.checkout.add({"shop/models.py": f"from shop import ways\nways.attempt(['tcp'], '', {site.port})"})
     site.add_page(f"ways.connect({site.port})")
     found = rehearse(site)
-    assert (found["untried"], found["is_measured"]) == ([f"the page / was not tried, because {REASON}"], True)
+    assert (found["untried"], found["is_measured"]) == ([untried("the page /")], True)
 
 
 @pytest.mark.exhaustive
@@ -143,7 +147,7 @@ def test_a_start_that_needs_a_service(site: Oracle) -> None:
 def test_settings_that_fetch_secrets(site: Oracle) -> None:
     site.add_migration(f"ways.connect({site.port})")
     site.checkout.add({"litefs_settings.py": f"from shop import ways\nways.connect({site.port})"})
-    assert rehearse(site)["untried"][0] == f"shop.0001_change was not tried, because {REASON}"
+    assert rehearse(site)["untried"][0] == untried("shop.0001_change")
     assert site.take_contacts() == 1
 
 
@@ -184,4 +188,4 @@ def test_a_thread_belongs_to_the_part_that_has_started_it(site: Oracle) -> None:
     site.checkout.add({"shop/models.py": receiver})
     site.add_migration("from shop import models; models.notify()")
     parts = ["shop.0001_change", "a receiver of post_migrate"]
-    assert rehearse(site)["untried"] == [f"{part} was not tried, because {REASON}" for part in parts]
+    assert rehearse(site)["untried"] == [untried(part) for part in parts]

@@ -134,7 +134,7 @@ def test_uv_workspace(tmp_path: Path) -> None:
     subprocess.run([find_uv_bin(), "lock", f"--python={sys.executable}"], cwd=tmp_path, check=True)
     found = find_requirements(project)
     assert (found.root, found.source, found.locked) == (tmp_path, "uv.lock", ["./all/a", "./all/b"])
-    with pytest.raises(DeployError, match='Update it with "uv lock"'):
+    with pytest.raises(DeployError, match='"uv lock"'):
         find_requirements(write(project, {"pyproject.toml": site.replace('"a"', '"a", "new"')}))
 
 

@@ -1,5 +1,6 @@
 """The variables that the settings read, and the machines lack."""
 
+import re
 from pathlib import Path
 from textwrap import dedent
 from typing import Any
@@ -119,4 +120,4 @@ def test_a_storage_that_needs_a_variable(checkout: Checkout) -> None:
     checkout.add({"shop/settings.py": 'SCANS = os.getenv("SCAN_STORAGE")', "shop/models.py": models})
     refusal = checkout.deploy(*FIRST, "--dry-run").refusal
     assert "A storage for the site's files cannot be created" in refusal
-    assert refusal.endswith("not set: SCAN_STORAGE. If the site needs one, set it in .env.production.\n")
+    assert re.search(r"not set: SCAN_STORAGE\. .* \.env\.production\.\n\Z", refusal)

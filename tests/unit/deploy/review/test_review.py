@@ -234,7 +234,7 @@ def test_a_later_deploy_prints_each_warning(checkout: Checkout) -> None:
 def test_state_in_memory(checkout: Checkout, cores: int, files: dict[str, str], is_warned: bool) -> None:
     checkout.add({SETTINGS: 'SESSION_ENGINE = "django.contrib.sessions.backends.cache"', **files})
     checkout.add({"../machine/facts": f"cores={cores}"})
-    assert ("users are logged in on one process only" in checkout.deploy(*FIRST).stdout) == is_warned
+    assert ("W005" in checkout.deploy(*FIRST).warnings) == is_warned
 
 
 @pytest.mark.exhaustive

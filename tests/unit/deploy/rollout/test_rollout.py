@@ -22,6 +22,8 @@ from tests.support.machine import ROOT
 from tests.unit.deploy.checkout import FIRST, Checkout
 from tests.unit.deploy.model.world import pack
 
+NO_START = "litefs_run does not start on"
+
 
 @pytest.mark.parametrize(
     ("server", "caddy", "status", "can_forward"),
@@ -68,7 +70,7 @@ def wait_for_restore(*machines: Mock) -> None:
 
 @pytest.mark.parametrize(("states", "restarts"), [(["", "", ""], "456"), (["crashing"], "0")])
 def test_a_restore_that_keeps_failing_ends_all_waits(states: list[str], restarts: str) -> None:
-    with pytest.raises(DeployError, match="litefs_run does not start"):
+    with pytest.raises(DeployError, match=NO_START):
         wait_for_restore(restoring(["", "", ""], "000"), restoring(states, restarts))
 
 
@@ -97,7 +99,7 @@ def failed_start(log: str | Exception, election_error: DeployError | None = None
 
 
 def test_a_failed_start_shows_the_log_of_the_failing_machine() -> None:
-    assert failed_start("log") == "Log of web2:\nweb2 log\n\nlitefs_run does not start on web2."
+    assert failed_start("log") == f"Log of web2:\nweb2 log\n\n{NO_START} web2."
     assert failed_start("log", DeployError("No primary.")) == "Log of web1:\nweb1 log\n\nNo primary."
 
 
@@ -107,14 +109,14 @@ def test_a_failed_start_shows_the_stored_reason_in_place_of_the_log() -> None:
         "    The restore failed.",
         "    No such bucket.",
         "",
-        "litefs_run does not start on web2.",
+        f"{NO_START} web2.",
     ]
     assert failed_start("log", stored=b"damaged").startswith("Log of web2")
 
 
 def test_a_failed_start_keeps_its_error_without_a_log() -> None:
     unreachable = Unreachable("No answer.")
-    assert failed_start(unreachable).endswith("litefs_run does not start on web2.")
+    assert failed_start(unreachable).endswith(f"{NO_START} web2.")
     assert failed_start(unreachable, DeployError("No primary.")).endswith("No primary.")
 
 

@@ -10,7 +10,7 @@ import django
 import pytest
 
 from litefs_django.deploy.rollout import rollback
-from tests.support.migrating_site import ITEM, TIMES_100, MigratingSite
+from tests.support.migrating_site import ITEM, TIMES_100, MigratingSite, doubt_about
 
 NOTE = 'm.AddField("Item", "note", models.TextField(null=True))'
 STARS = 'm.AddField("Item", "stars", models.IntegerField(default=0))'
@@ -114,7 +114,7 @@ def test_a_partly_unapplied_migration(shop: MigratingSite) -> None:
     shop.migrate()
     assert unapply(shop).startswith("Unapplying shop.0002 failed: OperationalError: no such column: typo")
     error = unapply(shop)
-    assert "perhaps some or all of operation 2" in error
+    assert doubt_about(2) in error
     assert "Finish the rollback" in shop.migrate_and_fail()
     fakes = "tasks.run_checks = lambda **_: []; tasks.is_litefs_mounted = lambda _: True"
     fakes += "\nfrom unittest.mock import Mock; tasks.site_conf.read = tasks.mount_shared = Mock()"

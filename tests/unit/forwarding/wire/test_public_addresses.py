@@ -82,7 +82,7 @@ def test_a_name_gets_a_public_address(client: Client, answers: list[str], tried:
     with pytest.raises((NotSent, OSError), match="refused"):
         client("http://web1:8000")
     answers[:] = [PUBLIC]
-    with pytest.raises((NotSent, OSError), match="is a public address"):
+    with pytest.raises((NotSent, OSError), match=PUBLIC):
         client("http://web1:8000")
     assert tried == ["100.64.0.1", "fd00::1"]
 

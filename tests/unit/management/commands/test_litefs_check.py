@@ -16,6 +16,8 @@ from litefs_django.diagnosis import checkup
 from tests.support.machine import free_ports
 from tests.unit.configuring import OURS, Configure
 
+ELECTED = "1 node, this one is 'a'; the primary is elected by the nodes"
+
 
 def run(*arguments: str) -> tuple[int, str]:
     """Return the exit code and the output."""
@@ -71,7 +73,7 @@ def test_one_node_that_has_never_run(one_node: dict[str, Any]) -> None:
         "supervisor": "warning",
         "disk": "ok",
     }
-    assert found[0]["message"] == "1 node, this one is 'a'; the primary is elected by the nodes"
+    assert found[0]["message"] == ELECTED
 
 
 def test_a_fixed_primary_is_named(one_node: dict[str, Any], configure: Configure) -> None:
@@ -85,7 +87,7 @@ def test_the_hint_for_debug(one_node: dict[str, Any], configure: Configure) -> N
     (disabled,) = findings()
     exec(re.findall(r"set (\w+ = \w+)", disabled["hint"])[0], {}, site)
     configure(one_node | {"ENABLED": not site["DEBUG"]})
-    assert findings()[0]["message"] == "1 node, this one is 'a'; the primary is elected by the nodes"
+    assert findings()[0]["message"] == ELECTED
 
 
 def test_on_another_system(one_node: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:

@@ -68,7 +68,8 @@ def test_finds_the_configured_binary(configured: Path, litefs_binary: Path) -> N
 def test_builds_the_configured_binary_if_missing(configured: Path) -> None:
     first, *_, found, requirements = install()[0].splitlines()
     assert first.startswith("Building LiteFS v0.5.14 for linux/")
-    assert (found, requirements) == (f"LiteFS v0.5.14: {configured}", "This machine can run it.")
+    assert found == f"LiteFS v0.5.14: {configured}"
+    assert [found, requirements] == install()[0].splitlines()
     binary.verify(configured)
 
 

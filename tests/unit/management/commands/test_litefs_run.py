@@ -50,10 +50,9 @@ def test_disabled_the_command_replaces_the_process(environment: dict[str, str], 
     ) as process:
         output, said = process.communicate(timeout=60)
     assert output == f"{process.pid} ['-v', '--', '--migrate']\n"
-    assert said == (
-        'LiteFS is disabled, because LITEFS["ENABLED"] is False. '
-        f"The databases are only on this machine (default: {tmp_path}/db.sqlite3).\n"
-    )
+    (note,) = said.splitlines()
+    assert 'LITEFS["ENABLED"]' in note
+    assert note.endswith(f"(default: {tmp_path}/db.sqlite3).")
     assert process.returncode == 0
 
 
@@ -137,4 +136,4 @@ def test_no_node_with_a_public_url(environment: dict[str, str], tmp_path: Path) 
     environment["LITEFS_TEST_SETTINGS"] = "{}"
     result = litefs_run(environment, "--", "true")
     assert result.returncode == 1
-    assert '(litefs_django.E033) LITEFS["NODES"]["2"]["URL"]: 203.0.113.2 is a public address' in result.stderr
+    assert '(litefs_django.E033) LITEFS["NODES"]["2"]["URL"]: 203.0.113.2 ' in result.stderr

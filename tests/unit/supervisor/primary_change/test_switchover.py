@@ -29,6 +29,7 @@ from litefs_django.system.file_lock import FileLock, commit_lock_path
 from tests.support.local_server import LocalServer
 from tests.support.machine import SECRET, wait_until
 
+UNCHANGED = " web1 is still the primary."
 # Short where a test waits for the timeout.
 TIMEOUTS = SwitchoverTimeouts(answer=60.0, connect=0.2, catch_up=0.2, rest=0.2, leave=0.4, arrive=0.2)
 POSITION = {"txid": "000000000000000a", "checksum": "8f2a60e1c0d3b4a5"}
@@ -209,7 +210,7 @@ def test_gives_up_for_a_write_that_does_not_end(tmp_path: Path, two: Two) -> Non
     attempt.switchover.timeouts = replace(TIMEOUTS, writes=0.01)
     with closing(RunningRequest(tmp_path)) as write:
         write.count_as(Kind.WRITE)
-        assert attempt.fail().endswith("requests that write to end: one is still running. web1 is still the primary.")
+        assert attempt.fail().endswith("requests that write to end: one is still running." + UNCHANGED)
     assert attempt.may_commit()
     assert not two[0].handoff_requests
 
@@ -236,7 +237,7 @@ def test_litefs_accepts_the_handoff_and_remains_the_primary(tmp_path: Path, two:
 def test_litefs_refuses_the_handoff(tmp_path: Path, two: Two) -> None:
     two[0].handoff = lambda: 500
     attempt = Attempt(tmp_path, two)
-    assert attempt.fail().endswith("web1 is still the primary.")
+    assert attempt.fail().endswith(UNCHANGED)
     assert not attempt.switchover.is_undecided
 
 
@@ -277,7 +278,7 @@ def test_unsuitable_target(tmp_path: Path, two: Two, state: dict[str, object], r
     attempt = Attempt(tmp_path, two)
     error = attempt.fail()
     assert reason in error
-    assert error.endswith("web1 is still the primary.")
+    assert error.endswith(UNCHANGED)
     assert not two[0].handoff_requests
     assert attempt.may_commit()
 
@@ -285,7 +286,7 @@ def test_unsuitable_target(tmp_path: Path, two: Two, state: dict[str, object], r
 def test_canceled(tmp_path: Path, two: Two) -> None:
     attempt = Attempt(tmp_path, two)
     attempt.is_canceled = True
-    assert attempt.fail() == "Switchover canceled, this node is stopping. web1 is still the primary."
+    assert attempt.fail() == "Switchover canceled, this node is stopping." + UNCHANGED
     assert not two[0].handoff_requests
 
 

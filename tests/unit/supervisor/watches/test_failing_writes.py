@@ -50,10 +50,13 @@ def primary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Primary
         yield primary
 
 
+IS_OPEN = "has had a transaction open"
+
+
 def test_a_long_transaction_is_reported_but_no_fault(primary: Primary) -> None:
     assert primary.writer_lock.acquire(0)
     assert not primary.run(5)
-    assert f"process {os.getpid()} has had a transaction open" in primary.run(2)
+    assert f"process {os.getpid()} {IS_OPEN}" in primary.run(2)
     assert not primary.watch.fault
     assert not primary.run(10, keeps_writing=True)
 
@@ -62,7 +65,7 @@ def test_a_program_without_the_writer_lock(primary: Primary) -> None:
     for txid in range(1, 5):
         primary.open_transactions = {"db": txid}
         assert not primary.run(4)
-    assert "a program such as dbshell has had a transaction open" in primary.run(4)
+    assert f"a program such as dbshell {IS_OPEN}" in primary.run(4)
     primary.litefs.mount_report = MountReport(is_up=True)
     assert not primary.run(1)
 

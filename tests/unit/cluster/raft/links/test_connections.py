@@ -22,7 +22,7 @@ from litefs_django.cluster.raft.rules.state import SetClusterId, encode
 from litefs_django.cluster.replication.connection import accept
 from litefs_django.system.mutual_tls import RAFT
 from tests.support.machine import SECRET, free_ports, wait_until
-from tests.unit.cluster.raft.members import TTL, Member
+from tests.unit.cluster.raft.members import TTL, UNREADABLE_SNAPSHOT, Member
 
 
 def frame(data: bytes) -> bytes:
@@ -104,7 +104,7 @@ def test_member_cannot_run_code(member: Member, tmp_path: Path) -> None:
         wait_until(lambda: member.status()["cluster_id"], "the entries are applied", context=member.log.read_text)
         leader.append(serialized=(pickled.decode(), True, True))
         assert member.wait() == 1
-    assert "Cannot read the leader's snapshot" in member.log.read_text()
+    assert UNREADABLE_SNAPSHOT in member.log.read_text()
     assert not path.exists()
 
 

@@ -85,15 +85,15 @@ def test_complete_nodes_enter_the_record_with_the_next_primary() -> None:
     assert not proposed.out_of_sync_since
 
 
+DOUBT = "may lack the last transactions that web1"
+
+
 def test_refusal_with_a_damaged_spool() -> None:
     record = InSync(nodes=("web1", "web2"), receivers={"web2": "a"})
     assert record.refusal("web2", received=Receipt("", {}, is_damaged=True)) == (
-        "its spool is damaged, so it may lack the last transactions that web1 has written. Start web1. If that data "
+        f"its spool is damaged, so it {DOUBT} has written. Start web1. If that data "
         "is lost for good, run manage.py litefs_promote NODE --accept-data-loss"
     )
-
-
-DOUBT = "may lack the last transactions that web1"
 
 
 @pytest.mark.parametrize(
