@@ -13,8 +13,8 @@ and no primary may have a lost one. With --no-alone, a primary never drops its l
 import argparse
 import random
 import sys
-from collections.abc import Iterable, Iterator, Sequence
-from functools import cache, lru_cache
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cache, lru_cache, partial
 from itertools import combinations
 from typing import NamedTuple
 
@@ -222,6 +222,9 @@ class Cluster(NamedTuple):
         index = NAMES.index(name)
         nodes = (*self.nodes[:index], node, *self.nodes[index + 1 :])
         return self._make((nodes, *self[1:]))  # much quicker than _replace
+
+
+type Goal = Callable[[Cluster], bool]
 
 
 def is_prefix(one: History, other: History) -> bool:
@@ -572,13 +575,18 @@ def first_state(limits: Limits, mistake: str) -> Cluster:
     return _begin_grant(cluster, name) if limits.outcomes else cluster
 
 
-def search(limits: Limits, mistake: str = "") -> tuple[int, list[Cluster]]:
-    """Return the number of states, and the way to the first one that breaks a promise."""
-    return explore(
-        first_state(limits, mistake),
-        lambda it: following_states(it, limits, mistake),
-        lambda it: _contradicts_a_commit(it) or has_no_successor(it, limits, mistake),
-    )
+def search(limits: Limits, mistake: str = "", via: Iterable[Goal] = ()) -> tuple[int, list[Cluster]]:
+    """Return the number of states, and the way to the first one that breaks a promise.
+
+    With `via`, first take the shortest way to each of these goals, and search only from the last one.
+    """
+    following = partial(following_states, limits=limits, mistake=mistake)
+    first = first_state(limits, mistake)
+    for number, goal in enumerate(via, 1):
+        _, way = explore(first, following, goal)
+        assert way, f"No way leads to goal {number}."
+        first = way[-1]
+    return explore(first, following, lambda it: _contradicts_a_commit(it) or has_no_successor(it, limits, mistake))
 
 
 def walk(limits: Limits, mistake: str, walks: int, seed: int) -> tuple[int, list[Cluster]]:

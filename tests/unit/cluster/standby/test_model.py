@@ -11,6 +11,7 @@ from tests.unit.cluster.standby.model import (
     MISTAKES_OF_FIVE,
     MISTAKES_OF_OUTCOMES,
     Cluster,
+    Goal,
     Limits,
     first_state,
     following_states,
@@ -49,11 +50,78 @@ def test_random_orders_with_three_nodes(walks: int) -> None:
     assert count > 20 * walks
 
 
+def c_reports(cluster: Cluster) -> bool:
+    return cluster.primary is not None and any(name == "c" for name, _, _ in cluster.primary.reports)
+
+
+def c_enters(cluster: Cluster) -> bool:
+    return cluster.primary is not None and "c" in dict(cluster.primary.entering)
+
+
+def is_proposed(cluster: Cluster) -> bool:
+    return cluster.primary is not None and len(cluster.primary.records) > 1
+
+
+def is_acknowledged(cluster: Cluster) -> bool:
+    return bool(cluster.acknowledged)
+
+
+def is_confirmed(cluster: Cluster) -> bool:
+    return cluster.starts[-1].is_confirmed
+
+
+def begins(grant: int, name: str, history: History) -> Goal:
+    """Return the goal that this node has this grant, and these transactions."""
+
+    def goal(cluster: Cluster) -> bool:
+        primary = cluster.primary
+        if primary is None:
+            return False
+        return (primary.grant, primary.name, cluster.node(name).applied) == (grant, name, history)
+
+    return goal
+
+
+ONE_CHANGE = Limits(transactions=1, failures=0, changes=1)
+OUTCOMES = Limits(transactions=2, grants=4, failures=0, changes=1, outcomes=True)
+FIRST_IS_NOT_SENT: list[Goal] = [lambda it: it.transactions == 1, begins(2, "b", ())]
+# A plain search needs too long for these mistakes. The goals lead it to the place.
+GUIDED: dict[str, tuple[Limits, list[Goal]]] = {
+    "enters early": (ONE_CHANGE, [c_reports, is_acknowledged, c_enters]),
+    "forgets proposals": (ONE_CHANGE, [c_reports, c_enters, is_proposed, is_acknowledged]),
+    "no wait while a node enters": (ONE_CHANGE, [c_reports, c_enters, is_acknowledged]),
+    "ignores the settled positions": (
+        LIMITS._replace(images=1),
+        [
+            lambda it: it.image is not None and it.image[0] == "b",
+            is_acknowledged,
+            lambda it: bool(it.record.settled),
+            lambda it: it.is_restored,
+        ],
+    ),
+    "any start decides": (OUTCOMES, [*FIRST_IS_NOT_SENT, lambda it: bool(it.lost)]),
+    "compares after following": (
+        OUTCOMES,
+        [
+            *FIRST_IS_NOT_SENT,
+            lambda it: it.node("b").applied == (1,),
+            begins(3, "a", (0,)),
+            lambda it: it.node("b").applied == (0,),
+            is_confirmed,
+        ],
+    ),
+    "fetches from any node": (
+        OUTCOMES._replace(transactions=1, grants=3),
+        [*FIRST_IS_NOT_SENT, lambda it: it.record.nodes == ("b",), is_confirmed, lambda it: bool(it.lost)],
+    ),
+}
+
+
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("mistake", [mistake for mistake in MISTAKES if mistake not in BEYOND_THE_LIMITS])
+@pytest.mark.parametrize("mistake", [it for it in MISTAKES + MISTAKES_OF_OUTCOMES if it not in BEYOND_THE_LIMITS])
 def test_the_model_notices_each_mistake(mistake: str) -> None:
-    images = 1 if mistake == "ignores the settled positions" else 0
-    assert search(LIMITS._replace(images=images), mistake)[1] or walk(THREE, mistake, walks=5000, seed=1)[1]
+    limits, goals = GUIDED.get(mistake, (LIMITS, []))
+    assert search(limits, mistake, via=goals)[1]
 
 
 @pytest.mark.parametrize(
@@ -102,13 +170,6 @@ def test_no_primary_contradicts_a_settled_outcome(limits: Limits, walks: int) ->
     assert count > 20 * walks
 
 
-@pytest.mark.exhaustive
-@pytest.mark.parametrize("mistake", MISTAKES_OF_OUTCOMES)
-def test_random_orders_notice_mistakes_in_outcomes(mistake: str) -> None:
-    limits = THREE._replace(nodes=5, failures=1, outcomes=True)
-    assert walk(limits, mistake, walks=20000, seed=0)[1]
-
-
 FIVE = Limits(nodes=5, transactions=3, grants=3, failures=3, changes=5)
 
 
@@ -121,6 +182,7 @@ def test_random_orders_with_five_nodes(walks: int) -> None:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("mistake", MISTAKES_OF_FIVE)
+@pytest.mark.parametrize("mistake", [it for it in MISTAKES_OF_FIVE if it != "insists on a replaced history"])
 def test_random_orders_notice_mistakes_with_five_nodes(mistake: str) -> None:
+    """test_the_second_standby_continues_with_a_replaced_history has the third mistake."""
     assert walk(FIVE, mistake, walks=5000, seed=1)[1]
