@@ -6,11 +6,12 @@ from dataclasses import replace
 
 import pytest
 
-from tests.support.oracle.kinds import KINDS, Request, generate
+from tests.support.oracle.kinds import Request, generate
 from tests.support.oracle.replay import INTERFACES, OURS, STOCK, Outcome, replay
+from tests.support.variants import exhaustive
 from tests.support.verdicts import MachineTooSlow, check_duration
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("interface", INTERFACES)]
+pytestmark = pytest.mark.slow
 
 LIMIT = 30
 
@@ -29,10 +30,12 @@ def compare(ours: Outcome, stock: Outcome) -> None:
     assert not ours.was_replaced, ours.log
 
 
-def compare_in_turn(requests: list[Request], interface: str) -> None:
-    stock = replay(requests, interface, STOCK[interface])
-    ours = replay(requests, interface, OURS[interface])
-    compare(ours, stock)
+def compare_side_by_side(requests: list[Request], *interfaces: str) -> None:
+    with ThreadPoolExecutor(2 * len(interfaces)) as pool:
+        ours = [pool.submit(replay, requests, interface, OURS[interface]) for interface in interfaces]
+        stock = [pool.submit(replay, requests, interface, STOCK[interface]) for interface in interfaces]
+    for our_replay, stock_replay in zip(ours, stock, strict=True):
+        compare(our_replay.result(), stock_replay.result())
 
 
 def burst() -> list[Request]:
@@ -45,35 +48,28 @@ def mixture_beside_two_reports() -> list[Request]:
     return reports + later
 
 
-# Both together would be more connections than gunicorn's backlog holds.
-@pytest.mark.parametrize("traffic", [burst, pytest.param(mixture_beside_two_reports, marks=pytest.mark.exhaustive)])
+def mixture() -> list[Request]:
+    """Each kind has as many requests as it has alone, and waits behind the others."""
+    return generate("mixture", seed=1, seconds=12)
+
+
+def gallery_beside_reports() -> list[Request]:
+    """They share the GIL, so the gallery's queue and each report last for more than half of the limit."""
+    return generate("gallery", seed=5, seconds=13) + generate("reports", seed=5, seconds=5)
+
+
+# Each server needs a core. A burst and a mixture together would be more connections than gunicorn's backlog holds.
+@pytest.mark.alone
+@pytest.mark.parametrize("interface", INTERFACES)
+@pytest.mark.parametrize(
+    "traffic", [burst, exhaustive(mixture_beside_two_reports), exhaustive(mixture), exhaustive(gallery_beside_reports)]
+)
 def test_same_responses(interface: str, traffic: Callable[[], list[Request]]) -> None:
-    requests = traffic()
-    with ThreadPoolExecutor() as pool:
-        ours = pool.submit(replay, requests, interface, OURS[interface])
-        stock = pool.submit(replay, requests, interface, STOCK[interface])
-    compare(ours.result(), stock.result())
+    compare_side_by_side(traffic(), interface)
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize(
-    ("kind", "seed", "seconds"),
-    [
-        *((kind, 1, 6) for kind in KINDS if kind != "mixture"),
-        # Traffic that waits takes no longer beside other tests, so it can be close to the limit.
-        ("service", 5, 26),
-        ("streams", 5, 26),
-        ("upgrades", 5, 27),
-    ],
-)
-def test_one_kind(interface: str, kind: str, seed: int, seconds: float) -> None:
-    compare_in_turn(generate(kind, seed=seed, seconds=seconds), interface)
-
-
-@pytest.mark.exhaustive
-@pytest.mark.parametrize(
-    ("kind", "seed", "seconds"),
-    [("gallery", 5, 18), ("reports", 5, 18), *(("mixture", seed, 6) for seed in (1, 2, 3, 4))],
-)
-def test_long_computations(interface: str, kind: str, seed: int, seconds: float) -> None:
-    compare_in_turn(generate(kind, seed=seed, seconds=seconds), interface)
+@pytest.mark.parametrize(("kind", "seconds"), [("service", 26), ("streams", 26), ("upgrades", 27)])
+def test_traffic_that_waits(kind: str, seconds: float) -> None:
+    """It takes no longer beside other tests, so it can be close to the limit."""
+    compare_side_by_side(generate(kind, seed=5, seconds=seconds), *INTERFACES)
