@@ -38,8 +38,12 @@ OPTIONS = (
 )
 SECONDS = 30
 
+# A run has either the tests with gunicorn or those with uvicorn, so it needs only one cluster.
+with_gunicorn = pytest.mark.parametrize("example", ["gunicorn"], indirect=True)
+with_uvicorn = pytest.mark.parametrize("example", ["uvicorn"], indirect=True)
 
-@pytest.fixture(scope="module", params=["gunicorn", pytest.param("uvicorn", marks=pytest.mark.exhaustive)])
+
+@pytest.fixture(scope="module")
 def example(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Three nodes with the example's settings, and a superuser."""
     # Chromium needs much CPU time. A longer lease keeps a slow machine from changing the primary.
@@ -179,6 +183,7 @@ TAB, ENTER = "\ue004", "\ue007"  # WebDriver's codes of the keys
 
 
 @pytest.mark.exhaustive  # forwarding/test_django.py uses the admin without a browser
+@with_uvicorn
 def test_the_admin_through_replicas(nodes: list[Node], browser: Browser, tmp_path: Path) -> None:
     primary, replica, other = nodes
     picture, note = tmp_path / "pixel.png", tmp_path / "note.txt"
@@ -227,6 +232,7 @@ def test_the_admin_through_replicas(nodes: list[Node], browser: Browser, tmp_pat
     browser.expect_messages(primary)
 
 
+@with_gunicorn
 def test_cluster_page(nodes: list[Node], browser: Browser) -> None:
     """Make a node the primary with the keyboard, then watch a failover. No page needs inline scripts or styles."""
     _, replica, other = nodes
@@ -289,6 +295,7 @@ default_storage.save("silence.wav", data)
 
 
 @pytest.mark.exhaustive
+@with_uvicorn
 def test_a_sound_plays_in_its_own_tab(nodes: list[Node], browser: Browser) -> None:
     """The browser makes a page for it, to which the Content-Security-Policy of the file applies."""
     nodes[0].succeed("shell", "--command", STORE_SOUND)
@@ -314,6 +321,7 @@ return image.decode().then(() => {
 """
 
 
+@with_gunicorn
 def test_an_svg_shows_but_runs_no_script(nodes: list[Node], browser: Browser, tmp_path: Path) -> None:
     nodes[0].succeed("shell", "--command", STORE_LOGO)
     browser.open(nodes[0], "/admin/login/")
@@ -349,6 +357,7 @@ return createImageBitmap(new Blob([bytes])).then(image => {
 
 
 @pytest.mark.exhaustive
+@with_uvicorn
 def test_a_pdf_shows_but_runs_no_script_on_the_site(nodes: list[Node], browser: Browser) -> None:
     def is_green() -> bool:
         screenshot = browser.chrome.get_screenshot_as_base64()

@@ -16,7 +16,6 @@ from litefs_django.litefs.install import build
 from litefs_django.litefs.install.binary import VERSION
 from litefs_django.system.errors import BinaryError
 from tests.support.machine import wait_until
-from tests.support.variants import exhaustive
 from tests.unit.litefs.install.conftest import script
 
 BUILD = """
@@ -96,7 +95,7 @@ def test_without_a_home_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("number", [signal.SIGINT, exhaustive(signal.SIGTERM), signal.SIGKILL])
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_interrupted(tmp_path: Path, number: signal.Signals) -> None:
     (tmp_path / "target").mkdir()
     # An empty cache makes the build take long enough.

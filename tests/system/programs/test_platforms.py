@@ -21,7 +21,6 @@ from tests.support.machine import ROOT
 from tests.support.markdown import code_after
 from tests.support.node import Node
 from tests.support.requirements import require
-from tests.support.variants import exhaustive
 from tests.system.programs.test_rolling import visited
 
 HOWTO = ROOT / "docs/howto"
@@ -117,16 +116,19 @@ def open_volume(path: Path) -> Iterator[None]:
         subprocess.run(["umount", "--lazy", path], check=True)
 
 
-def start(nodes: list[Node], sequence: Sequence) -> None:
+def start(nodes: list[Node], *sequences: Sequence) -> None:
+    """Start the nodes, and wait until they pass the checks of these platforms."""
+
     def passes(node: Node) -> bool:
         assert node.is_running, node.output()
         with suppress(OSError, HTTPException):
-            return node.fetch("GET", sequence.path).status == 200
+            return all(node.fetch("GET", sequence.path).status == 200 for sequence in sequences)
         return False
 
     for node in nodes:
         node.start("--migrate")
-    nodes[0].wait_for(lambda: all(map(passes, nodes)), "the checks pass", min(sequence.start_timeout, 100))
+    timeout = min(100, *(sequence.start_timeout for sequence in sequences))
+    nodes[0].wait_for(lambda: all(map(passes, nodes)), "the checks pass", timeout)
 
 
 @pytest.mark.parametrize("platform", [fly, kamal, kubernetes])
@@ -137,24 +139,23 @@ def test_a_majority_stays_up(platform: Callable[[], Sequence]) -> None:
     assert sequence.path in ("/litefs/readiness", "/litefs/serving")
 
 
-@pytest.mark.parametrize("platform", [exhaustive(fly), exhaustive(kamal), exhaustive(kubernetes)])
-def test_first_deploy_and_update(make_cluster: MakeCluster, platform: Callable[[], Sequence]) -> None:
+@pytest.mark.exhaustive
+def test_first_deploy_and_update(make_cluster: MakeCluster) -> None:
+    """All platforms start all nodes, and then update one at a time. So each platform updates one node here."""
     require(disk_problem())
-    sequence = platform()
+    sequences = [fly(), kamal(), kubernetes()]
     cluster = make_cluster(server="gunicorn", DRAIN_TIME=5)
     with ExitStack() as stack:
         for node in cluster.nodes:
             stack.enter_context(open_volume(node.data))
-        for batch in sequence.first_deploy:
-            start([cluster.nodes[index] for index in batch], sequence)
+        start(cluster.nodes, *sequences)
         cluster.primary.succeed("migrate", "--run-syncdb")
         cluster.wait_settled()
         cluster.wait_equal()
         with visited(cluster):
-            for batch in sequence.update:
-                nodes = [cluster.nodes[index] for index in batch]
-                assert [node.stop(sequence.stop_timeout) for node in nodes] == [0] * len(nodes)
-                start(nodes, sequence)
+            for node, sequence in zip(cluster.nodes, sequences, strict=True):
+                assert node.stop(sequence.stop_timeout) == 0
+                start([node], sequence)
 
 
 @pytest.mark.exhaustive

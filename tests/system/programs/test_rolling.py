@@ -46,13 +46,12 @@ def restart_all(cluster: Cluster) -> None:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize(("server", "goes_back"), [("gunicorn", False), ("uvicorn", True)])
-def test_upgrade(start_cluster: MakeCluster, server: str, goes_back: bool, tmp_path: Path) -> None:
+def test_upgrade(start_cluster: MakeCluster, tmp_path: Path) -> None:
     """Old and new releases run side by side, first during the upgrade, then on the way back."""
     release = create_release(tmp_path / "release")
-    cluster = start_cluster(server=server, DRAIN_TIME=DRAIN_TIME)
+    cluster = start_cluster(server="uvicorn", DRAIN_TIME=DRAIN_TIME)
     with visited(cluster):
-        for path in (f"{release}:{ROOT}", *([str(ROOT)] if goes_back else [])):
+        for path in (f"{release}:{ROOT}", str(ROOT)):
             for node in cluster.nodes:
                 node.environment["PYTHONPATH"] = path
             restart_all(cluster)

@@ -17,7 +17,6 @@ from tests.support.backups import backup_status, wait_until_stored
 from tests.support.damage import execute
 from tests.support.fixtures import MakeCluster
 from tests.support.node import DATABASE, Node
-from tests.support.variants import exhaustive
 from tests.support.verdicts import check_duration
 from tests.system.programs.backup.object_storage import FaultyProxy, ObjectStorage, away, full, slow
 from tests.unit.backup.transactions import restored
@@ -70,21 +69,27 @@ def some_errors() -> Callable[[str], int | None]:
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("fault", [exhaustive(slow), some_errors()], ids=["slow", "errors"])
-def test_bad_storage(
-    node: Node, proxy: FaultyProxy, store: BackupStore, tmp_path: Path, fault: Callable[[str], int | None]
-) -> None:
-    """Everything is stored while the storage works badly."""
-    proxy.fault = fault
-    write(node, 5)
-    wait_until_stored(node)
+def test_bad_storage(node: Node, proxy: FaultyProxy, store: BackupStore, tmp_path: Path) -> None:
+    """Everything is stored while the storage works badly, and after it was full for a short time."""
+    for fault in (slow, some_errors()):
+        proxy.fault = fault
+        write(node, 5)
+        wait_until_stored(node)
     proxy.fault = lambda method: None
+    node.wait_for(lambda: not backup_status(node).error, "the status contains no error")
+
+    proxy.fault = full
+    write(node, 1)
+    node.wait_for(lambda: backup_status(node).error, "the status contains the error")
+    proxy.fault = lambda method: None
+    wait_until_stored(node)
+    node.wait_for(lambda: not backup_status(node).error, "the status contains no error")
     restored(store, tmp_path / "restored")
     assert rows(tmp_path / "restored") == rows(node.database())
     assert [each.gaps for each in overview(Catalog(store))] == [[]]
 
 
-@pytest.mark.parametrize("fault", [away, exhaustive(full)])
+@pytest.mark.parametrize("fault", [away])
 def test_outage(
     node: Node, proxy: FaultyProxy, store: BackupStore, tmp_path: Path, fault: Callable[[str], int | None]
 ) -> None:
