@@ -1,9 +1,8 @@
 """Django's own test suite on a real LiteFS primary: `python -m tests.system.django_suite [--stock] [LABEL ...]`.
 
-Runs it through this ENGINE, then what failed through Django's sqlite3 ENGINE on the same mount: whole
-packages, since some tests fail only after others; with `--stock` everything that was run before. Ends
-with status 1 if anything fails through this ENGINE alone. The tests come from the sdist of the Django
-that is installed.
+The tests come from the sdist of the installed Django. Those that may use a database run with this ENGINE. The classes
+with a failure then run with Django's ENGINE on the same mount; with `--stock`, all tests do. The exit status is 1 if a
+test fails only with this ENGINE.
 """
 
 import argparse
@@ -59,20 +58,39 @@ def main(arguments: list[str]) -> int:
         suite = _unpacked_suite(Path(directory))
         with Cluster(Path(directory), 1, bare=True) as cluster, Supervisor(cluster.primary):
             ours = _run(suite, cluster.primary, OURS, options.labels)
-            packages = sorted({name.partition(".")[0] for name in ours.failed})
-            stock = None
-            if options.stock or packages:
-                stock = _run(suite, cluster.primary, STOCK, options.labels if options.stock else packages)
+            if options.stock:
+                stock = _run(suite, cluster.primary, STOCK, options.labels)
+                only_ours = ours.failed - stock.failed
+            else:
+                only_ours = _passing_with_stock(suite, cluster.primary, ours.failed)
     print(f"\nDjango {django.get_version()} with {OURS}: {ours}")
-    if stock is None:
-        return 0
-    print(f"{'The same' if options.stock else ', '.join(packages)} with {STOCK} on the same mount: {stock}")
-    for name in sorted(ours.failed & stock.failed):
+    if options.stock:
+        print(f"The same with {STOCK} on the same mount: {stock}")
+    for name in sorted(ours.failed - only_ours):
         print(f"  fails with both: {name}")
-    only_ours = sorted(ours.failed - stock.failed)
-    for name in only_ours:
+    for name in sorted(only_ours):
         print(f"  fails with {OURS} alone: {name}")
     return 1 if only_ours else 0
+
+
+def _passing_with_stock(suite: Path, node: Node, failed: frozenset[str]) -> frozenset[str]:
+    """Return those of these tests that do not fail with Django's ENGINE.
+
+    Some tests fail only after others. So a test that passes within its class runs again within its whole package.
+    """
+    for label_of in (_class_of, _package_of):
+        if failed:
+            failed -= _run(suite, node, STOCK, sorted(set(map(label_of, failed)))).failed
+    return failed
+
+
+def _class_of(name: str) -> str:
+    parent, _, last = name.rpartition(".")
+    return parent if last.startswith("test") else name
+
+
+def _package_of(name: str) -> str:
+    return name.partition(".")[0]
 
 
 def _unpacked_suite(directory: Path) -> Path:
@@ -108,7 +126,7 @@ def _run(suite: Path, node: Node, engine: str, labels: Iterable[str]) -> Outcome
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
-        # What is read is passed on at once: half an hour of dots is one line.
+        # What is read is passed on at once: all dots are one line.
         bufsize=0,
     ) as process:
         assert process.stdout is not None

@@ -9,6 +9,7 @@ from tests.support.project import settings as project
 globals().update((name, value) for name, value in vars(import_module("test_sqlite")).items() if name.isupper())
 
 LITEFS = project.LITEFS
+TEST_RUNNER = "tests.system.django_suite.runner.Runner"
 
 
 def _database(alias: str) -> dict[str, object]:
