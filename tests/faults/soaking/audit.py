@@ -51,6 +51,12 @@ def _check_progress(ledgers: Ledgers, database: str) -> Iterator[str]:
     at_once([partial(ledgers.call, worker, "check_integrity", database) for worker in ledgers.idle.values()])
 
 
+def check_backup(ledgers: Ledgers, *, may_refuse: bool) -> None:
+    """Wait until the backup has each database. If the primary may refuse to write it, act as its admin would."""
+    for database in (*sorted(ledgers.open), DIRECTORIES):
+        _wait_until_stored(ledgers, database, may_refuse=may_refuse)
+
+
 def check_restore(ledgers: Ledgers) -> Iterator[str]:
     """Compare the newest state of each database in the backup with the primary's."""
     cluster = ledgers.cluster
@@ -71,13 +77,17 @@ def check_restored_files(ledgers: Ledgers, owners: Sequence[FileOwner]) -> Itera
         yield from owner.find_lost(Path(f"{file}.files"))
 
 
-def _wait_until_stored(ledgers: Ledgers, database: str) -> None:
+def _wait_until_stored(ledgers: Ledgers, database: str, *, may_refuse: bool = False) -> None:
     cluster = ledgers.cluster
 
     def is_stored() -> bool:
         primary = cluster.primary
+        status = backup_status(primary, database)
+        if may_refuse and status.needs_decision:
+            print(f"   taking over the backup on {primary.name}: {status.error}", flush=True)
+            primary.succeed("litefs_backups", "--take-over")
         position = primary.position(database)
-        return position is not None and backup_status(primary, database).stored == position.txid
+        return position is not None and status.stored == position.txid
 
     cluster.wait_for(is_stored, lambda: f"the backup has {database}: {backup_status(cluster.primary, database)}")
 

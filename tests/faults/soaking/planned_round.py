@@ -23,7 +23,7 @@ from tests.faults.false_health import watch_health
 from tests.faults.faults import KINDS, may_lose
 from tests.faults.rounds import HOLD, SETTLING, Round, at_once
 from tests.faults.soaking.activities import ACTIVITIES, MIGRATION, Attempt
-from tests.faults.soaking.audit import audit
+from tests.faults.soaking.audit import audit, check_backup
 from tests.faults.soaking.clients import Server, Worker
 from tests.faults.soaking.files import FileOwner
 from tests.faults.soaking.judges import find_errors, find_stale
@@ -115,6 +115,8 @@ class PlannedRound(Round):
                 self._disturb()
             found.extend(audit(self.ledgers))
             found.extend(self._audit_files())
+            # After a restart of all nodes, only the former primary's disk can prove that the others are no old images.
+            check_backup(self.ledgers, may_refuse=BLACKOUT in self.plan.faults and self.plan.loses_primary)
         calls = self.ledgers.calls[first_call:]
         found += [*find_errors(calls, self._calm), *find_stale(calls), *self._find_slow(), *self._find_pauses()]
         self.problems += [each for each in found if self._is_synchronous or not each.startswith(("lost", "stale"))]
