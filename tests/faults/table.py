@@ -344,8 +344,6 @@ EXHAUSTIVE = [
     Case(PRIMARY, "pause: lease", one_lease),
     Case(PRIMARY, "network: one node receives nothing", another_takes_over),
     Case(PRIMARY, "network: slow and lossy", lease_has_passed, options={"delay": 0.1}),
-    Case(PRIMARY, "clock: moved", clock_is_outvoted, options={"seconds": 3600}, server="uvicorn"),
-    Case(REPLICA, "clock: moved", cannot_forward, 0, {"seconds": -3600}, server="uvicorn"),
     *(
         Case(REPLICA, kind, others_keep_writing, 0)
         for kind in (

@@ -101,7 +101,8 @@ def test_paused_machine_without_a_standby(asynchronous_hosts: Cluster) -> None:
     pause_machine(asynchronous_hosts)
 
 
-@pytest.mark.exhaustive  # it would starve the tests that run beside it
+@pytest.mark.exhaustive
+@pytest.mark.alone  # it would starve the tests that run beside it
 def test_the_primary_keeps_its_role_on_a_busy_machine(hosts: Cluster) -> None:
     before = elections(hosts.primary)
     with Traffic(hosts.nodes) as traffic, ExitStack() as stack:

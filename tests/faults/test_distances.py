@@ -40,16 +40,10 @@ def reasons(node: Node) -> dict[str, Any]:
     return {each["name"]: each["reason"] for each in node.report()["nodes"]}
 
 
-@pytest.mark.exhaustive
-def test_two_near_nodes_and_a_far_one(make_cluster: MakeCluster, server: str) -> None:
-    cluster = start_in_regions(make_cluster, "AAC", server)
-    *near, far = cluster.nodes
-    primary, standby = wait_for_roles(cluster, near, near)
+def check_tunnel(cluster: Cluster, primary: Node, standby: Node, far: Node) -> None:
+    """Only the far node forwards through a tunnel."""
     far.wait_for(socket_path(far.run_path, primary.name).exists, "it has a tunnel to the primary")
     assert not socket_path(standby.run_path, primary.name).exists()
-    assert reasons(far) == {primary.name: "none_better", standby.name: "none_nearer", far.name: "farther"}
-    assert f"{far.name} replica, 16" in primary.run_command("litefs_status").stdout
-
     # If the primary cannot reach its own URL, as behind NAT, the far node connects directly.
     own_url_refused = on_input(f"iif lo tcp dport {primary.port} tcp flags syn reject with tcp reset")
     # With this pause, each write needs a new connection.
@@ -57,6 +51,24 @@ def test_two_near_nodes_and_a_far_one(make_cluster: MakeCluster, server: str) ->
         for _ in range(3):
             traffic.wait_for_writes()
     traffic.check(cluster)
+
+
+@pytest.mark.exhaustive
+def test_the_tunnel_under_asgi(make_cluster: MakeCluster) -> None:
+    cluster = start_in_regions(make_cluster, "AAC", "uvicorn")
+    *near, far = cluster.nodes
+    primary, standby = wait_for_roles(cluster, near, near)
+    check_tunnel(cluster, primary, standby, far)
+
+
+@pytest.mark.exhaustive
+def test_two_near_nodes_and_a_far_one(make_cluster: MakeCluster) -> None:
+    cluster = start_in_regions(make_cluster, "AAC")
+    *near, far = cluster.nodes
+    primary, standby = wait_for_roles(cluster, near, near)
+    check_tunnel(cluster, primary, standby, far)
+    assert reasons(far) == {primary.name: "none_better", standby.name: "none_nearer", far.name: "farther"}
+    assert f"{far.name} replica, 16" in primary.run_command("litefs_status").stdout
 
     with Traffic(cluster.nodes, pause=PAUSE) as traffic:
         # The far node stands in for the standby.

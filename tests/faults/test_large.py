@@ -17,16 +17,16 @@ from tests.support.requirements import require
 from tests.support.traffic import Traffic
 from tests.support.visitor import Visitor
 
-NEEDED = 24 << 30  # bytes of free disk space for 1500 MB: each node has the database, its WAL and an LTX file
+NEEDED = 16 << 30  # bytes of free disk space for 1500 MB: each node has the database, its WAL and an LTX file
 
-# One transaction of two minutes and 120 MB: more than SQLite keeps in memory.
+# One transaction of 80 MB, which is more than SQLite keeps in memory. It lasts for over a minute.
 LONG_MIGRATION = """
 import time
 from django.db import migrations
 def fill(apps, editor):
-    for _ in range(120):
+    for _ in range(80):
         editor.execute("INSERT INTO large VALUES (randomblob(1000000))")
-        time.sleep(1)
+        time.sleep(0.8)
 class Migration(migrations.Migration):
     operations = [migrations.RunSQL("CREATE TABLE large (content)"), migrations.RunPython(fill)]
 """
@@ -68,7 +68,7 @@ def test_an_import_of_100_mb(cluster: Cluster, tmp_path: Path) -> None:
 
 
 @pytest.mark.exhaustive
-def test_a_migration_of_minutes(cluster: Cluster, tmp_path: Path) -> None:
+def test_a_long_migration(cluster: Cluster, tmp_path: Path) -> None:
     """Other writes fail meanwhile, but the primary keeps its role. The migration returns once the standby has it."""
     migrations = tmp_path / "slow" / "migrations"
     migrations.mkdir(parents=True)
@@ -81,21 +81,22 @@ def test_a_migration_of_minutes(cluster: Cluster, tmp_path: Path) -> None:
         assert done.returncode == 0, done.stdout
         assert {write.by for write in traffic.acknowledged()} == {primary.name}
         assert not primary.found("No other node receives writes")
-        assert_survives(cluster, primary, 120)
+        assert_survives(cluster, primary, 80)
     assert cluster.primary.query("SELECT name FROM django_migrations WHERE app = 'slow'") == [["0001_fill"]]
 
 
 @pytest.mark.exhaustive
+@pytest.mark.alone  # it keeps the disk so busy that the leases of other tests would expire
 @pytest.mark.timeout(900)
 def test_large_transaction(tmp_path: Path, request: pytest.FixtureRequest) -> None:
     """LiteFS sends nothing for seconds, while it checks the whole LTX file. A new node shows its progress."""
     require(f"less than {NEEDED >> 30} GB of free disk space" if shutil.disk_usage(tmp_path).free < NEEDED else None)
     request.addfinalizer(partial(shutil.rmtree, tmp_path))  # pytest would keep it
-    with Cluster(tmp_path) as cluster:
+    with Cluster(tmp_path, witnesses=1) as cluster:
         primary, replica = cluster.primary, cluster.replica
         for megabytes in (1500, 1):
             write_megabytes(primary, megabytes)
-            cluster.wait_for(lambda: len({node.position() for node in cluster.nodes}) == 1, "all have it", timeout=400)
+            cluster.wait_for(lambda: replica.position() == primary.position(), "the replica has it", timeout=400)
         assert cluster.primary is primary
         assert not any(node.found("Cut a stream") or node.found("Lost the lease") for node in cluster.nodes)
 

@@ -1,7 +1,4 @@
-"""Any majority continues after all nodes have lost power.
-
-Run these tests alone: another test's new mount namespace would keep a disk mounted.
-"""
+"""Any majority continues after all nodes have lost power."""
 
 import random
 import shutil
@@ -23,8 +20,10 @@ from tests.support.health import problems
 from tests.support.node import DATABASE, Node
 from tests.support.tags import assert_all_have, create_tags
 from tests.support.traffic import Traffic
-from tests.support.variants import exhaustive
 from tests.support.visitor import Outcome, Visitor, now
+
+# Another test's new mount namespace would keep a disk mounted.
+pytestmark = pytest.mark.alone
 
 OPTIONS = {"server": "gunicorn", "network": True, "disks": 128}
 
@@ -90,14 +89,16 @@ def test_a_standby_with_a_damaged_spool_does_not_take_over(start_cluster: MakeCl
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("lost", [exhaustive("primary"), "standby", exhaustive("replica")])
-def test_any_node_stays_down(start_cluster: MakeCluster, lost: str) -> None:
+def test_any_node_stays_down(start_cluster: MakeCluster) -> None:
     cluster = start_cluster(**OPTIONS)
-    primary, standby = cluster.primary, cluster.standby
-    down = {"primary": primary, "standby": standby, "replica": cluster.others(primary, standby)[0]}[lost]
-    with Traffic(cluster.nodes, pause=0) as traffic:
-        cut_all(cluster)
-    continue_with(cluster, cluster.others(down), traffic)
+    for lost in ("primary", "standby", "replica"):
+        cluster.start()
+        cluster.wait_equal()
+        primary, standby = cluster.primary, cluster.standby
+        down = {"primary": primary, "standby": standby, "replica": cluster.others(primary, standby)[0]}[lost]
+        with Traffic(cluster.nodes, pause=0) as traffic:
+            cut_all(cluster)
+        continue_with(cluster, cluster.others(down), traffic)
 
 
 def test_an_old_image_of_the_standby_does_not_win(start_cluster: MakeCluster, tmp_path: Path) -> None:

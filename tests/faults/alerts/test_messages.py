@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from litefs_django.alerts import times
 from litefs_django.cluster.peers.control import ask
 from tests.faults.alerts.recipients import TOKEN, Recipients
 from tests.support.cluster import Cluster
@@ -64,7 +65,7 @@ class Owner:
 
 
 @contextmanager
-def alerting(cluster: Cluster, *only: Node, host: int = 1, has_real_times: bool = False) -> Iterator[Owner]:
+def alerting(cluster: Cluster, *only: Node, host: int = 1) -> Iterator[Owner]:
     """Start the cluster, with alerts on all nodes or `only` some. The recipients are on `host`."""
     cluster.start_services()
     with Recipients(cluster.network, host) as recipients:
@@ -73,8 +74,7 @@ def alerting(cluster: Cluster, *only: Node, host: int = 1, has_real_times: bool 
             node.litefs["ALERTS"] = recipients.alerts
             node.django |= recipients.django
             node.environment |= {"no_proxy": "*", "LITEFS_TEST_HURRY": str(owner.hurry)}
-            if not has_real_times:
-                node.environment["PYTHONPATH"] += f":{Path(__file__).with_name('short_times')}"
+            node.environment["PYTHONPATH"] += f":{Path(__file__).with_name('short_times')}"
         cluster.start()
         owner.wait_for_heartbeat()
         yield owner
@@ -165,13 +165,16 @@ def test_fixed_primary(make_cluster: MakeCluster) -> None:
 def test_a_dead_machine_is_reported_within_three_minutes(make_cluster: MakeCluster) -> None:
     """It is the primary and the sender, and requests to it time out."""
     cluster = make_cluster(network=True)
-    with alerting(cluster, host=3, has_real_times=True) as owner:
+    skipped = 3 * times.IDLE_INTERVAL  # whole intervals, so that the checks keep their rhythm
+    for node in cluster.nodes:
+        node.environment["LITEFS_TEST_SKIPPED"] = str(skipped)
+    with alerting(cluster, host=3) as owner:
         cluster.promote(cluster.nodes[0])
         cluster.network.isolate(1)
         start = time.monotonic()
         cluster.nodes[0].kill("all")
         owner.wait_for_message()
-        seconds = time.monotonic() - start
+        seconds = time.monotonic() - start + skipped
         print(f"Reported after {seconds:.0f} s:", *owner.recipients.mails[0], sep="\n")
         owner.expect_nothing()
         assert owner.recipients.mails[0][0] == "shop.example: Problem with node1"

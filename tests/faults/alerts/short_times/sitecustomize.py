@@ -1,13 +1,19 @@
 """Shortens the times of alerts in a supervisor. Python imports this if it is on PYTHONPATH.
 
 Nodes do not start faster in a test. So REPORT_TIMEOUT and COOL_DOWN are short only while the file LITEFS_TEST_HURRY
-exists.
+exists. With LITEFS_TEST_SKIPPED, all times are the real ones, except that REPORT_TIMEOUT is so many seconds shorter.
 """
 
 import os
 import sys
 
-if "litefs_django.supervisor" in sys.orig_argv:
+is_supervisor = "litefs_django.supervisor" in sys.orig_argv
+
+if is_supervisor and "LITEFS_TEST_SKIPPED" in os.environ:
+    from litefs_django.alerts import times
+
+    times.REPORT_TIMEOUT -= float(os.environ["LITEFS_TEST_SKIPPED"])
+elif is_supervisor:
     from litefs_django.alerts import times
     from litefs_django.health import backup
 
