@@ -60,30 +60,24 @@ def test_promote_through_each_node(pair: Cluster, admin: Visitor) -> None:
 
 
 @pytest.mark.exhaustive
-def test_node_that_lags(pair: Cluster, admin: Visitor) -> None:
+def test_refusals(pair: Cluster, admin: Visitor) -> None:
+    """The node lags, then it does not answer, and then it stops, so that the other node has no majority."""
     primary, replica = pair.primary, pair.replica
     with closing(sqlite3.connect(f"file:{replica.database()}?mode=ro", uri=True)) as connection:
         # LiteFS applies no transactions while one reads.
         connection.execute("BEGIN")
         connection.execute("SELECT count(*) FROM django_admin_log").fetchone()
-        text = admin.post(replica, promotion(replica)).text
-    assert f"{DATABASE} is 1 transactions behind. {primary.name} is still the primary." in text
-    assert primary.is_primary()
+        reply = admin.post(replica, promotion(replica))
+    assert (reply.status, primary.is_primary()) == (200, True)
+    assert f"{DATABASE} is 1 transactions behind" in reply.text
 
-
-@pytest.mark.exhaustive
-def test_node_that_does_not_answer(pair: Cluster, admin: Visitor) -> None:
-    primary, replica = pair.primary, pair.replica
+    pair.wait_equal()
     with replica.paused("litefs"):
-        text = admin.post(primary, promotion(replica)).text
-    assert "did not answer within" in text
-    assert f"{primary.name} is still the primary." in text
+        reply = admin.post(primary, promotion(replica))
+    assert (reply.status, primary.is_primary()) == (200, True)
+    assert "did not answer within" in reply.text
 
-
-@pytest.mark.exhaustive
-def test_without_primary(pair: Cluster, admin: Visitor) -> None:
-    """One of two nodes has no majority."""
-    remaining, stopped = pair.primary, pair.replica
-    assert stopped.stop() == 0
-    pair.wait_for(lambda: "No node is primary." in admin.get(remaining, f"{CLUSTER}?status").text, "the page says so")
-    assert "There is no primary now." in admin.get(remaining, promotion(stopped)).text
+    pair.wait_settled()
+    assert replica.stop() == 0
+    primary.wait_for(lambda: not primary.is_primary(), "it has lost its role")
+    assert admin.get(primary, f"{CLUSTER}?status").status == 503
