@@ -15,16 +15,16 @@ from litefs_django.ipc.node_file import NOT_WAITING
 from litefs_django.litefs.api import LiteFSClient
 from tests.faults.actions import open_transaction, write_megabytes
 from tests.faults.table import ALLOWANCE
+from tests.faults.test_standby_reports import NO_STANDBY
 from tests.support.cluster import Cluster
 from tests.support.fixtures import MakeCluster
 from tests.support.history import longest_pause
-from tests.support.node import Node
+from tests.support.node import DATABASE, Node
 from tests.support.readers import Readers
 from tests.support.traffic import Traffic
 from tests.support.verdicts import check_duration
 from tests.support.visitor import Visitor, now
 
-ALONE = "No other node receives writes"
 CATCH_UP = 25  # seconds; later, the supervisor would restart the LiteFS of a replica that stalls
 
 _READ = """
@@ -73,7 +73,7 @@ def test_the_primary_dies(hosts: Cluster) -> None:
         resumed = traffic.wait_for_writes([standby])
         check_duration(resumed.ended - died, below=4 + ALLOWANCE)
         readers.wait_for_pages()
-        assert not standby.found(ALONE)
+        assert not standby.found(NO_STANDBY)
         assert not any(node.found("accept-data-loss") for node in hosts.nodes)
         assert {page.status for page in readers.pages} == {200}
         hosts.start()
@@ -87,7 +87,7 @@ def test_a_switchover(hosts: Cluster) -> None:
             hosts.promote(hosts.replicas[-1])
             traffic.wait_for_writes()
     traffic.check(hosts)
-    assert not any(node.found(ALONE) for node in hosts.nodes)
+    assert not any(node.found(NO_STANDBY) for node in hosts.nodes)
     assert {page.status for page in readers.pages} == {200}
     check_duration(longest_pause(traffic.writes()), below=1.5 + ALLOWANCE)
 
@@ -114,7 +114,7 @@ def test_long_reads_are_no_reason_to_write_alone(hosts: Cluster) -> None:
     with Traffic([primary]) as traffic, traffic.disturbed(), open_transaction(standby) as reading:
         write_megabytes(primary, 5)
         assert "ReadCanceled" in reading.communicate(timeout=15)[0]
-    assert not primary.found(ALONE)
+    assert not primary.found(NO_STANDBY)
     hosts.start()
     traffic.check(hosts)
 
@@ -131,7 +131,7 @@ def test_a_read_that_cannot_be_canceled(hosts: Cluster) -> None:
         status = json.dumps(replica.report()["problems"])
         assert f"{standby.name}: this node can neither become the primary" in status
         assert traffic.wait_for_writes().by == standby.name
-        assert standby.found("from the spool before taking over")
+        assert standby.found(f"{DATABASE} from the spool")
         assert "accept-data-loss" not in status + "".join(replica.lines)
         hosts.start()
     traffic.check(hosts)

@@ -9,6 +9,7 @@ from itertools import accumulate
 
 import pytest
 
+from tests.faults.test_standby_reports import NO_STANDBY
 from tests.support.cluster import Cluster
 from tests.support.fixtures import MakeCluster
 from tests.support.node import DATABASE, Node
@@ -64,7 +65,7 @@ def test_primary_keeps_its_grant(start_cluster: MakeCluster) -> None:
     cluster.wait_for(partial(is_renewed, 8, lambda seconds: HOUR * int(2 * seconds)), "renewals with jumping clocks")
     primary.tag("afterwards")
     assert not primary.found("blocking commits")
-    assert not primary.found("No other node receives writes")
+    assert not primary.found(NO_STANDBY)
 
 
 def pause_machine(cluster: Cluster) -> tuple[Traffic, list[float]]:

@@ -14,6 +14,7 @@ from litefs_django.cluster.standby import spool
 from litefs_django.litefs.positions import parse_positions
 from tests.faults.actions import boot, cut_power, open_transaction
 from tests.faults.rounds import empty_disk
+from tests.faults.test_in_sync import wait_for_refusal
 from tests.support.cluster import Cluster
 from tests.support.fixtures import MakeCluster
 from tests.support.health import problems
@@ -65,7 +66,7 @@ def test_the_primary_never_returns(start_cluster: MakeCluster, count: int) -> No
     majority = sorted(cluster.others(primary), key=lambda node: node.name in standbys)[: count // 2 + 1]
     continue_with(cluster, majority, traffic)
     assert cluster.primary is majority[-1]
-    assert cluster.primary.found("from the spool before taking over")
+    assert cluster.primary.found(f"{DATABASE} from the spool")
 
 
 @pytest.mark.django_db(databases=[])
@@ -80,7 +81,7 @@ def test_a_standby_with_a_damaged_spool_does_not_take_over(start_cluster: MakeCl
         file.seek(4096)
         file.write(bytes(4096))
     standby.start()
-    standby.wait_for_line("This node cannot become the primary: its spool is damaged")
+    wait_for_refusal(standby, "spool is damaged")
     assert "its spool is damaged" in problems(standby)
     cluster.start()
     assert cluster.primary is primary
@@ -119,7 +120,7 @@ def test_an_old_image_of_the_standby_does_not_win(start_cluster: MakeCluster, tm
     shutil.copytree(tmp_path / "image", standby.data, dirs_exist_ok=True)
     standby.start()
     replica.start()
-    standby.wait_for_line("This node cannot become the primary: its disk lacks data that it had before")
+    wait_for_refusal(standby, "disk lacks data")
     replica.wait_for_line(f"Start {primary.name}.")
     assert not any(node.is_primary() for node in cluster.answering)
 

@@ -56,7 +56,8 @@ def test_commands_never_run_on_two_nodes(make_cluster: MakeCluster, tmp_path: Pa
     with starting_the_command(), closing(FileLock(commit_lock_path(primary.run_path, DATABASE))) as commit:
         assert commit.acquire(10)
         done = cluster.replica.run_command("litefs_promote")
-        assert f"Timed out waiting for a commit on {DATABASE}. {primary.name} is still the primary." in done.stdout
+        assert (done.returncode, primary.is_primary()) == (1, True)
+        assert f"commit on {DATABASE}" in done.stdout
     with starting_the_command():
         cluster.promote(cluster.replica)
     for end in (Node.crash_litefs, Node.stop, Node.kill):

@@ -68,12 +68,11 @@ def test_older_nodes_are_refused(make_cluster: MakeCluster, released: Path, unde
         node.install(under_test)
         node.start()
 
-    refusal = f"{old.name} runs a version of litefs_django that cannot work with this one. {UPGRADE_HINT}"
     upgrade(new)
-    new.wait_for_line(f"Refused {old.name}: {refusal}")
+    new.wait_for(lambda: any(UPGRADE_HINT in line for line in new.found(f"Refused {old.name}: ")), "it refuses")
     status = new.run_command("litefs_status")
     assert status.returncode == 1
-    assert refusal in status.stdout
+    assert any(old.name in line and UPGRADE_HINT in line for line in status.stdout.splitlines())
     old.tag("only on the old primary")
     upgrade(witness)
     new.wait_for(lambda: new.lease_status().get("refusal"), "the upgraded majority leaves the lease free")

@@ -6,6 +6,7 @@ from contextlib import closing
 import pytest
 from django.db import OperationalError
 
+from litefs_django.cluster.standby import outcomes
 from litefs_django.health.status.collecting import cluster_status
 from tests.support.cluster import Cluster
 from tests.support.connections import DjangoConnections
@@ -20,7 +21,9 @@ def with_witness(shared_cluster: MakeCluster) -> Cluster:
 
 
 def files(node: Node) -> dict[str, int]:
-    return {path.name: path.stat().st_mode for path in (node.run_path, *node.run_path.glob("[!.]*"))}
+    """Return the mode of each file. The outcomes are left out: only a new lease creates that file."""
+    paths = (node.run_path, *node.run_path.glob("[!.]*"))
+    return {path.name: path.stat().st_mode for path in paths if path.name != outcomes.NAME}
 
 
 def wait_until_healthy(cluster: Cluster, node: Node) -> None:

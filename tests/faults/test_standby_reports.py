@@ -5,6 +5,8 @@ from tests.support.fixtures import MakeCluster
 from tests.support.health import findings
 from tests.support.node import Node
 
+NO_STANDBY = "No other node receives writes"  # other tests check that no node logs this
+
 
 def wait_for_standby(node: Node, standby: Node, *problems: str) -> None:
     def is_reported() -> bool:
@@ -23,7 +25,7 @@ def test_standby(start_cluster: MakeCluster) -> None:
     assert {"healthy": True, "standby": replica.name, "alone_since": None}.items() <= witness.report().items()
 
     replica.kill("all")
-    primary.wait_for_line("No other node receives writes")
+    primary.wait_for_line(NO_STANDBY)
     for node in (primary, witness):
         found = node.report()
         assert found["standby"] is None

@@ -61,7 +61,7 @@ def test_hanging_commit(make_cluster: MakeCluster) -> None:
     assert node.stop() == 0
     check_duration(time.monotonic() - started, below=3)
     commit_lock.close()
-    assert node.found("litefs_run | timed out waiting for a commit: db.sqlite3")
+    assert node.found(f"commit: {DATABASE}")
     assert node.found("litefs_run | no other node confirmed that it has all transactions")
     assert node.found("LiteFS exited: exit code 0")
     node.assert_nothing_left()

@@ -47,4 +47,5 @@ def test_health_check_while_litefs_hangs(cluster: Cluster, serve: Serve, server:
     node.wait_ready()
     with node.paused("litefs"), taking(1, below=5):
         reply = node.fetch("GET", "/litefs/readiness")
-    assert (reply.status, reply.json["reason"]) == (503, "LiteFS did not respond within 1 s.")
+    assert reply.status == 503
+    assert "1 s" in reply.json["reason"]

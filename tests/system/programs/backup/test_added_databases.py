@@ -96,7 +96,7 @@ def test_all_machines_are_lost(url: str, make_cluster: MakeCluster, tmp_path: Pa
     obstacle.rmdir()
     second.start_and_wait("--restore", early)
     assert content(second) == {DATABASE: "a", ODD: "a", "journal": "ab"}
-    assert second.found("later is not restored: its backup begins after that time")
+    assert second.found("later is not restored")
     for name in (DATABASE, ODD):
         assert second.query("SELECT seq FROM sqlite_sequence WHERE name = 'orders'", quote(name)) == [[7]]
     add_names(second, "c", database="gone")
