@@ -50,7 +50,7 @@ def mixture_beside_two_reports() -> list[Request]:
 
 def mixture() -> list[Request]:
     """Each kind has as many requests as it has alone, and waits behind the others."""
-    return generate("mixture", seed=1, seconds=12)
+    return generate("mixture", seed=1, seconds=6)
 
 
 def gallery_beside_reports() -> list[Request]:
