@@ -1,7 +1,4 @@
-"""Any majority continues after all nodes have lost power.
-
-Run these tests alone: another test's new mount namespace would keep a disk mounted.
-"""
+"""Any majority continues after all nodes have lost power."""
 
 import random
 import shutil
@@ -17,14 +14,17 @@ from litefs_django.cluster.standby import spool
 from litefs_django.litefs.positions import parse_positions
 from tests.faults.actions import boot, cut_power, open_transaction
 from tests.faults.rounds import empty_disk
+from tests.faults.test_in_sync import wait_for_refusal
 from tests.support.cluster import Cluster
 from tests.support.fixtures import MakeCluster
 from tests.support.health import problems
 from tests.support.node import DATABASE, Node
 from tests.support.tags import assert_all_have, create_tags
 from tests.support.traffic import Traffic
-from tests.support.variants import exhaustive
 from tests.support.visitor import Outcome, Visitor, now
+
+# Another test's new mount namespace would keep a disk mounted.
+pytestmark = pytest.mark.alone
 
 OPTIONS = {"server": "gunicorn", "network": True, "disks": 128}
 
@@ -66,7 +66,7 @@ def test_the_primary_never_returns(start_cluster: MakeCluster, count: int) -> No
     majority = sorted(cluster.others(primary), key=lambda node: node.name in standbys)[: count // 2 + 1]
     continue_with(cluster, majority, traffic)
     assert cluster.primary is majority[-1]
-    assert cluster.primary.found("from the spool before taking over")
+    assert cluster.primary.found(f"{DATABASE} from the spool")
 
 
 @pytest.mark.django_db(databases=[])
@@ -81,7 +81,7 @@ def test_a_standby_with_a_damaged_spool_does_not_take_over(start_cluster: MakeCl
         file.seek(4096)
         file.write(bytes(4096))
     standby.start()
-    standby.wait_for_line("This node cannot become the primary: its spool is damaged")
+    wait_for_refusal(standby, "spool is damaged")
     assert "its spool is damaged" in problems(standby)
     cluster.start()
     assert cluster.primary is primary
@@ -90,14 +90,16 @@ def test_a_standby_with_a_damaged_spool_does_not_take_over(start_cluster: MakeCl
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("lost", [exhaustive("primary"), "standby", exhaustive("replica")])
-def test_any_node_stays_down(start_cluster: MakeCluster, lost: str) -> None:
+def test_any_node_stays_down(start_cluster: MakeCluster) -> None:
     cluster = start_cluster(**OPTIONS)
-    primary, standby = cluster.primary, cluster.standby
-    down = {"primary": primary, "standby": standby, "replica": cluster.others(primary, standby)[0]}[lost]
-    with Traffic(cluster.nodes, pause=0) as traffic:
-        cut_all(cluster)
-    continue_with(cluster, cluster.others(down), traffic)
+    for lost in ("primary", "standby", "replica"):
+        cluster.start()
+        cluster.wait_equal()
+        primary, standby = cluster.primary, cluster.standby
+        down = {"primary": primary, "standby": standby, "replica": cluster.others(primary, standby)[0]}[lost]
+        with Traffic(cluster.nodes, pause=0) as traffic:
+            cut_all(cluster)
+        continue_with(cluster, cluster.others(down), traffic)
 
 
 def test_an_old_image_of_the_standby_does_not_win(start_cluster: MakeCluster, tmp_path: Path) -> None:
@@ -118,7 +120,7 @@ def test_an_old_image_of_the_standby_does_not_win(start_cluster: MakeCluster, tm
     shutil.copytree(tmp_path / "image", standby.data, dirs_exist_ok=True)
     standby.start()
     replica.start()
-    standby.wait_for_line("This node cannot become the primary: its disk lacks data that it had before")
+    wait_for_refusal(standby, "disk lacks data")
     replica.wait_for_line(f"Start {primary.name}.")
     assert not any(node.is_primary() for node in cluster.answering)
 
