@@ -1,7 +1,7 @@
 """Certificates with the real Caddy, its templates and machine.sh, and two Pebbles for production and staging.
 
 A machine is a network and a mount namespace. Scripts stand in for systemd and its journal, which
-tests/system/deploy/test_three_machines.py uses.
+tests/system/deploy/test_bad_luck.py uses.
 """
 
 import json

@@ -8,6 +8,13 @@ cut, unless the last primary has lacked standbys. Option --mistake breaks one ru
 
 With --outcomes, former primaries also decide the fate of their last commits. A saved one then counts as acknowledged,
 and no primary may have a lost one. With --no-alone, a primary never drops its last standby.
+
+After a change of the rules, search with higher limits than the tests use. This can take hours. With --walks, the model
+tries random orders instead of all:
+
+    --transactions 1 --failures 1 --changes 1
+    --nodes 5 --grants 4 --changes 6 --images 1 --walks 100000
+    --outcomes --no-alone --grants 4 --changes 6 --walks 100000
 """
 
 import argparse

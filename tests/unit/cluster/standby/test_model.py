@@ -20,7 +20,7 @@ from tests.unit.cluster.standby.model import (
     walk,
 )
 
-# The first needs three nodes with data, and hours (tests/README.md). The searches here do not reach the second either,
+# The first needs three nodes with data, and hours (model.py). The searches here do not reach the second either,
 # so only ../raft/rules/test_in_sync.py tests that rule.
 BEYOND_THE_LIMITS = ("confirms another history", "counts versions across terms")
 # Small enough for seconds.

@@ -1,4 +1,4 @@
-"""The parts of the operations that need no machine. tests/system/deploy/test_first_year.py runs them all."""
+"""The parts of the operations that need no machine. The stories of tests/system/deploy run them all."""
 
 import io
 import json

@@ -1,4 +1,4 @@
-"""The rehearsal's processes, on plain files. tests/system/deploy/test_untried.py runs them on a machine."""
+"""The rehearsal's processes, on plain files. tests/system/deploy/test_one_machine.py runs them on a machine."""
 
 import json
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""When a closed port stops a deploy. tests/system/deploy/test_refusals.py has a real firewall."""
+"""When a closed port stops a deploy. tests/system/deploy/refusals.py has a real firewall."""
 
 import errno
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The rehearsal's pages, on plain files. tests/system/deploy/test_rehearsed_pages.py runs them on a machine."""
+"""The rehearsal's pages, on plain files. tests/system/deploy/test_one_machine.py runs them on a machine."""
 
 import json
 import sqlite3

@@ -1,4 +1,4 @@
-"""What a deploy says and asks after the rehearsal. tests/system/deploy/test_large.py measures the estimates."""
+"""What a deploy says and asks after the rehearsal. tests/system/deploy/test_busiest_day.py measures the estimates."""
 
 import subprocess
 import sys

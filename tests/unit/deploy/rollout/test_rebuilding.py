@@ -1,4 +1,4 @@
-"""The checks of restored data, on plain files. tests/system/deploy/test_other_clusters.py adds machines."""
+"""The checks of restored data, on plain files. tests/system/deploy/test_small_site.py adds machines."""
 
 import sys
 from contextlib import nullcontext
