@@ -5,10 +5,11 @@ from contextlib import closing
 
 import pytest
 
-from tests.mount.commands.test_migrate import MIGRATE_PRIMARY, MISSING
+from tests.mount.commands.test_migrate import MIGRATE_PRIMARY
 from tests.support.commands import run, succeed
 from tests.support.fixtures import MakeCluster
 from tests.support.machine import wait_until
+from tests.support.messages import ALL_MIGRATED, MISSING_DATABASE
 from tests.support.node import Node
 from tests.support.plain import write
 
@@ -26,8 +27,8 @@ def test_checking(start_cluster: MakeCluster) -> None:
     )
     primary, replica, third = cluster.nodes
     nothing = [f"{node}: db.sqlite3 lacks migrations, as on this node." for node in ("node1", "node2", "node3")]
-    assert checked(primary) == (1, [f"node1: {MISSING} Run litefs_migrate.", nothing[1], nothing[2]])
-    assert checked(replica) == (1, [f"node2: {MISSING} {MIGRATE_PRIMARY}", nothing[0], nothing[2]])
+    assert checked(primary) == (1, [f"node1: {MISSING_DATABASE} Run litefs_migrate.", nothing[1], nothing[2]])
+    assert checked(replica) == (1, [f"node2: {MISSING_DATABASE} {MIGRATE_PRIMARY}", nothing[0], nothing[2]])
     assert [node.database().exists() for node in cluster.nodes] == [False] * 3
     succeed(primary, "migrate", "contenttypes")
     code, (line, *others) = checked(primary)
@@ -45,7 +46,7 @@ def test_checking(start_cluster: MakeCluster) -> None:
     cluster.wait_equal()
     succeed(primary, "litefs_migrate")
     cluster.wait_equal()
-    assert [checked(node) for node in cluster.nodes] == [(0, ["All nodes have all migrations."])] * 3
+    assert [checked(node) for node in cluster.nodes] == [(0, [f"{ALL_MIGRATED}."])] * 3
     # A reader keeps the third node behind.
     with closing(sqlite3.connect(third.database(), isolation_level=None)) as reader:
         reader.execute("BEGIN")
@@ -57,5 +58,5 @@ def test_checking(start_cluster: MakeCluster) -> None:
     # A node that is down is not checked.
     third.stop()
     code, lines = checked(replica)
-    assert (code, lines[0]) == (0, "All nodes have all migrations (node3 not checked).")
+    assert (code, lines[0]) == (0, f"{ALL_MIGRATED} (node3 not checked).")
     assert lines[1].startswith("node3 was not checked: https://127.0.0.1:")

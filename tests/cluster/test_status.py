@@ -12,6 +12,7 @@ from tests.support.cluster import Cluster
 from tests.support.commands import reasons, status, status_json
 from tests.support.fixtures import MakeCluster
 from tests.support.health import wait_until_healthy
+from tests.support.messages import NO_ANSWER_WITHIN
 from tests.support.node import DATABASE
 
 
@@ -84,7 +85,7 @@ def test_a_fixed_primary_and_its_nodes_fail(start_cluster: MakeCluster) -> None:
     url = third.settings.cluster.this_node.relay_url
     with third.paused("supervisor"), third.paused("all"):
         assert reasons(primary) == [
-            f"node3: {url}/info did not answer within 2 s.",
+            f"node3: {url}/info {NO_ANSWER_WITHIN} 2 s.",
             "node3: litefs_run does not answer.",
         ]
     with primary.paused("supervisor", "litefs"):

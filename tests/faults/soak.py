@@ -32,6 +32,7 @@ from tests.faults.soaking.plans import OPTIONAL, SLOW_COPY, draw_plans
 from tests.support.cluster import Cluster
 from tests.support.disks import disk_problem
 from tests.support.machine import aborting_mounts_every, fuse_problem
+from tests.support.messages import OUTCOME_UNKNOWN
 from tests.support.network import network_problem
 from tests.support.node import Node
 
@@ -127,7 +128,7 @@ class Soak:
         figures += f", {len(play.calls())} calls of the service"
         lines = [line for node, size in log_sizes.items() for line in _lines_after(node, size)]
         waiting = sum("waits for its outcome" in line for line in lines)
-        unknown = sum("may or may not have succeeded" in line and "CommitOutcomeUnknown" not in line for line in lines)
+        unknown = sum(OUTCOME_UNKNOWN in line and "CommitOutcomeUnknown" not in line for line in lines)
         figures += f", {waiting} commits waited for their outcome, {unknown} unknown"
         figures += f", settled after {settling:.1f} s"
         figures += f", longest pause {play.longest_pause:.1f} s"

@@ -15,10 +15,10 @@ from litefs_django.ipc.node_file import NOT_WAITING
 from litefs_django.litefs.api import LiteFSClient
 from tests.faults.actions import open_transaction, write_megabytes
 from tests.faults.table import ALLOWANCE
-from tests.faults.test_standby_reports import NO_STANDBY
 from tests.support.cluster import Cluster
 from tests.support.fixtures import MakeCluster
 from tests.support.history import longest_pause
+from tests.support.messages import NO_STANDBY
 from tests.support.node import DATABASE, Node
 from tests.support.readers import Readers
 from tests.support.traffic import Traffic

@@ -9,9 +9,9 @@ from itertools import accumulate
 
 import pytest
 
-from tests.faults.test_standby_reports import NO_STANDBY
 from tests.support.cluster import Cluster
 from tests.support.fixtures import MakeCluster
+from tests.support.messages import NO_STANDBY
 from tests.support.node import DATABASE, Node
 from tests.support.traffic import Traffic
 from tests.support.visitor import now

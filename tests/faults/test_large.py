@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from tests.faults.actions import without_power, write_megabytes
-from tests.faults.test_standby_reports import NO_STANDBY
 from tests.support.cluster import Cluster
 from tests.support.fixtures import MakeCluster
+from tests.support.messages import NO_STANDBY
 from tests.support.node import Node
 from tests.support.requirements import require
 from tests.support.traffic import Traffic

@@ -10,6 +10,7 @@ from litefs_django.system.errors import OTHER_SUPERVISOR, UPGRADE_HINT
 from tests.released import LAST, unpack
 from tests.support.cluster import Cluster
 from tests.support.fixtures import MakeCluster
+from tests.support.messages import TAKES_ROLE
 from tests.support.node import Node
 from tests.support.variants import runs_last_release
 
@@ -118,5 +119,5 @@ def test_node_with_new_migrations_takes_the_role(start_cluster: MakeCluster) -> 
     assert first.stop() == 0
     first.django["MORE_APPS"] = ["django.contrib.sites"]
     first.start_and_wait("--migrate")
-    assert first.found("so this node takes the primary role")
+    assert first.found(f"so {TAKES_ROLE}")
     assert first.found("Applying sites.0001_initial")

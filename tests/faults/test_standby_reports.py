@@ -3,9 +3,8 @@
 from litefs_django.health.status.collecting import cluster_status
 from tests.support.fixtures import MakeCluster
 from tests.support.health import findings
+from tests.support.messages import NO_STANDBY
 from tests.support.node import Node
-
-NO_STANDBY = "No other node receives writes"  # other tests check that no node logs this
 
 
 def wait_for_standby(node: Node, standby: Node, *problems: str) -> None:

@@ -13,6 +13,7 @@ from litefs_django.supervisor.processes.children import ProcessManager
 from litefs_django.supervisor.processes.on_primary import CommandRunner
 from litefs_django.system.atomic_file import AtomicFile
 from tests.support.machine import ROOT, wait_until
+from tests.support.messages import CANNOT_CREATE
 from tests.unit.supervisor.conftest import logged
 from tests.unit.supervisor.test_supervisor import children, printed
 
@@ -72,7 +73,7 @@ def test_directory_of_another_user() -> None:
         )
     assert result.stdout.splitlines() == [
         "is not writable for user 65534 (Permission denied)",
-        f"does not exist, and user 65534 cannot create it in {directory} (Permission denied)",
+        f"{CANNOT_CREATE.format(user=65534, directory=directory)} (Permission denied)",
     ]
 
 

@@ -20,6 +20,7 @@ from litefs_django.health.rules import Problem, Rule
 from litefs_django.health.status.cluster_results import ClusterStatus, Event
 from litefs_django.health.status.results import NodeStatus
 from litefs_django.litefs.positions import Position
+from tests.support.messages import NO_PRIMARY
 from tests.unit.database import django_db_setup
 
 __all__ = ["django_db_setup"]
@@ -186,8 +187,8 @@ def test_csrf(promoted: list[str]) -> None:
 def test_refused_promotion(admin_client: Client, promoted: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     assert "&#x27;node9&#x27; is not one of" in admin_client.post(f"{CLUSTER}node9/promote/").text
     monkeypatch.setattr(node, "primary", lambda: None)
-    assert "There is no primary now." in admin_client.get(PROMOTE).text
-    assert "There is no primary now." in admin_client.post(PROMOTE).text
+    assert f"{NO_PRIMARY}." in admin_client.get(PROMOTE).text
+    assert f"{NO_PRIMARY}." in admin_client.post(PROMOTE).text
     assert not promoted
     assert not LogEntry.objects.exists()
 

@@ -10,6 +10,7 @@ import pytest
 from tests.support.cluster import Cluster
 from tests.support.fixtures import LONG_LEASE, MakeCluster, Serve
 from tests.support.health import problems, wait_until_healthy
+from tests.support.messages import HANDLER_FAILED
 from tests.support.pages import add_author, authors, held, ran_on
 from tests.support.variants import uvicorn_is_slow
 from tests.support.visitor import Visitor
@@ -160,4 +161,4 @@ def test_hooks_children_and_logs(cluster: Cluster, serve: Serve, server: str) ->
     primary.wait_for(lambda: not primary.is_ready(), "the primary's server has ended")
     assert replica.fetch("GET", "/missing/").status == 404
     assert replica.fetch("POST", "/post/", {"name": "never"}).status == 503
-    replica.wait_for_line("Service Unavailable: POST /post/ (a log handler has failed: ")
+    replica.wait_for_line(f"Service Unavailable: POST /post/ ({HANDLER_FAILED}: ")

@@ -11,6 +11,7 @@ from litefs_django.db.backends.sqlite3.writing import standby_wait
 from litefs_django.exceptions import CommitOutcomeUnknown
 from tests.support.cluster import Cluster
 from tests.support.connections import open_connection
+from tests.support.messages import NOT_RECEIVED
 from tests.support.project.models import Tag
 
 pytestmark = pytest.mark.django_db(databases=[])
@@ -61,7 +62,7 @@ def test_strict(strict_pair: Cluster) -> None:
             transaction.on_commit(lambda: pytest.fail("The hook ran."), connection.alias)
 
         with silent_standby(strict_pair):
-            with pytest.raises(CommitOutcomeUnknown, match="no other node has received it"):
+            with pytest.raises(CommitOutcomeUnknown, match=NOT_RECEIVED):
                 write()
             with pytest.raises(OperationalError, match="Nothing was written"):
                 tags.create(name="refused")

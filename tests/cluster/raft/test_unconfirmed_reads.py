@@ -21,6 +21,7 @@ from litefs_django.db.backends.sqlite3.writing.standby_wait import NotOnStandby,
 from tests.support.cluster import Cluster
 from tests.support.connections import open_connection
 from tests.support.fixtures import LONG_LEASE, MakeCluster, StartPython
+from tests.support.messages import NOT_RECEIVED
 from tests.support.node import DATABASE, Node
 from tests.support.requirements import require_program
 from tests.support.visitor import Visitor
@@ -242,7 +243,7 @@ def test_dbshell_waits_when_it_ends(strict_pair: Cluster) -> None:
     with strict_pair.standby.paused("lease"):
         done = primary.run_command("dbshell", "--", insert, "a mistake")
     assert done.returncode == 1
-    assert "may be lost: no other node has received it" in done.stdout
+    assert f"may be lost: {NOT_RECEIVED}" in done.stdout
 
 
 # None of these writes anything.
@@ -257,7 +258,7 @@ for function, *arguments in (
     (tasks.databases_with_tables,),
     (tasks.unapply, known_migrations(), {empty!r}),
 ):
-    with pytest.raises(Exception, match="on this node may be lost: no other node has received it"):
+    with pytest.raises(Exception, match="on this node may be lost: {cause}"):
         function(*arguments)
 """
 
@@ -270,6 +271,6 @@ def test_commands_that_find_their_work_done(
     monkeypatch.setitem(primary.django, "MORE_APPS", ["litefs_django.files"])
     with strict_pair.standby.paused("lease"):
         assert register(primary, "POST", "7") == (504, None)
-        primary.succeed("shell", "--command", COMMANDS.format(empty=str(tmp_path)))
+        primary.succeed("shell", "--command", COMMANDS.format(empty=str(tmp_path), cause=NOT_RECEIVED))
     primary.wait_for(primary.has_standby, "the standby is back")
     primary.succeed("litefs_on_primary", "litefs_files", "import", str(tmp_path))

@@ -6,6 +6,7 @@ import pytest
 
 from tests.support.connections import run_python
 from tests.support.fixtures import MakeCluster
+from tests.support.messages import QUERY_AT_IMPORT
 
 MODULES = {
     "__init__.py": "",
@@ -44,7 +45,7 @@ def test_queries_at_import_and_in_ready(start_cluster: MakeCluster, tmp_path: Pa
 
     for node in cluster.nodes:
         node.stop()
-    assert "The site queries the database at import or in ready()" in primary.run_command("check").stdout
+    assert QUERY_AT_IMPORT in primary.run_command("check").stdout
     assert "Traceback" not in primary.run_command("litefs_status").stdout
     # The primary needs its standby, which must not load the app before the row exists.
     replica.django["MORE_APPS"] = []

@@ -8,6 +8,7 @@ import pytest
 
 from tests.cluster.run.starting import refusal
 from tests.support.fixtures import MakeCluster
+from tests.support.messages import IN_USE
 from tests.support.node import Node
 
 pytestmark = pytest.mark.slow
@@ -145,7 +146,7 @@ def test_path_in_use_while_litefs_is_down(node: Node, second: Node) -> None:
     node.litefs_process().kill()
     node.wait_for_line("cannot start LiteFS: [Errno 2]")
     second.litefs["MOUNT_PATH"] = node.litefs["MOUNT_PATH"]
-    assert "is in use by another litefs_run" in refusal(second)
+    assert f"is {IN_USE}" in refusal(second)
     (node.directory / "away").rename(binary)
     node.wait_for(node.is_up, "LiteFS is back")
     assert node.stop() == 0

@@ -47,6 +47,7 @@ from tests.support.library import (
 from tests.support.load import Load
 from tests.support.locks import is_free, writer_lock
 from tests.support.machine import mount_points, small_disk, wait_until
+from tests.support.messages import NOT_MOUNTED
 from tests.support.node import DATABASE, Node
 from tests.support.project.models import Tag
 from tests.support.reads import rows_of
@@ -427,7 +428,7 @@ def test_no_file_is_made_where_the_mount_was(node: Node, connection: DatabaseWra
         node.start()
     load.wait_for_more()
     load.stop()
-    assert any("LiteFS is not mounted at" in why for why in load.reasons())
+    assert any(NOT_MOUNTED in why for why in load.reasons())
     connection.close()
     load.check(node)
 
@@ -463,12 +464,12 @@ def test_a_connection_without_a_mount_fails(node: Node, connection: DatabaseWrap
     ):
         make()
         before = sorted(os.listdir(node.mount))
-        with pytest.raises(OperationalError, match=r"LiteFS is not mounted at .*start your LiteFS"):
+        with pytest.raises(OperationalError, match=rf"{NOT_MOUNTED} .*start your LiteFS"):
             connection.ensure_connection()
         assert sorted(os.listdir(node.mount)) == before
     (node.mount / DATABASE).unlink()
     node.mount.rmdir()  # as before the first start
-    with pytest.raises(OperationalError, match=r"LiteFS is not mounted at .*start your LiteFS"):
+    with pytest.raises(OperationalError, match=rf"{NOT_MOUNTED} .*start your LiteFS"):
         connection.ensure_connection()
 
 

@@ -8,6 +8,7 @@ import pytest
 from tests.support.cluster import Cluster
 from tests.support.commands import check, errors_in, level, of, reasons, run, succeed
 from tests.support.machine import fill_disk, small_disk, wait_until
+from tests.support.messages import MISSING_DATABASE
 from tests.support.node import Node
 from tests.support.plain import make_file, write
 
@@ -38,7 +39,7 @@ def test_missing_migrations(trio: Cluster) -> None:
 @pytest.mark.exhaustive
 def test_missing_database_is_not_created(node: Node) -> None:
     _, printed, _ = run(node, "litefs_check")
-    assert "warning  migrations   database 'default' (db.sqlite3) does not exist on this node yet." in printed
+    assert f"warning  migrations   {MISSING_DATABASE}" in printed
     assert not node.database().exists()
 
 

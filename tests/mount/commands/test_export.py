@@ -23,6 +23,7 @@ from tests.support.commands import Running, fail, succeed
 from tests.support.connections import DjangoConnections, run_python
 from tests.support.load import Load
 from tests.support.machine import fill_disk, small_disk
+from tests.support.messages import BEING_WRITTEN, NOT_MOUNTED
 from tests.support.node import DATABASE, Node
 from tests.support.plain import damage_index, make_file, names_in, select, write
 from tests.support.variants import exhaustive
@@ -289,7 +290,7 @@ def test_litefs_dies(filled: Cluster, out: Path) -> None:
 @pytest.mark.exhaustive
 def test_two_exports_to_one_file(filled: Cluster, out: Path) -> None:
     with AtomicFile(out / "copy"):
-        refused(filled.primary, out / "copy", f"{out / 'copy'}: another process is writing it.")
+        refused(filled.primary, out / "copy", f"{out / 'copy'}: {BEING_WRITTEN}.")
     succeed(filled.primary, "litefs_export", "default", out / "copy")
 
 
@@ -306,7 +307,7 @@ def test_no_litefs(filled: Cluster, out: Path) -> None:
     node.kill()
     refused(node, out / "copy", "Transport endpoint is not connected")
     node.unmount()
-    refused(node, out / "copy", f"LiteFS is not mounted at {node.mount} on node 'node2'")
+    refused(node, out / "copy", f"{NOT_MOUNTED} {node.mount} on node 'node2'")
     assert files(node.mount) == []
 
 

@@ -20,6 +20,7 @@ from tests.support.commands import Running, fail, succeed
 from tests.support.connections import DjangoConnections, run_python
 from tests.support.load import Load
 from tests.support.machine import fill_disk, small_disk
+from tests.support.messages import NOT_MOUNTED, OUTCOME_UNKNOWN
 from tests.support.node import DATABASE, Node
 from tests.support.plain import damage_index, make_file, names_everywhere, names_in, names_on, select, write
 
@@ -306,7 +307,7 @@ def test_no_litefs(filled: Cluster, plain: Path) -> None:
     node = filled.primary
     for end in (node.kill, node.unmount):
         end()
-        assert f"LiteFS is not mounted at {node.mount}" in fail(node, "litefs_import", "default", plain)
+        assert f"{NOT_MOUNTED} {node.mount}" in fail(node, "litefs_import", "default", plain)
     assert list(node.mount.iterdir()) == []
 
 
@@ -415,7 +416,7 @@ def test_litefs_dies(filled: Cluster, tmp_path: Path) -> None:
         node.kill()
         code, said = importing.end()
     assert code == 1
-    assert "The commit to database 'default' may or may not have succeeded" in said
+    assert f"The commit to database 'default' {OUTCOME_UNKNOWN}" in said
     assert said.endswith(f" The old content is kept in {copy}.\n")
     filled.start()
     assert names_everywhere(filled) == ["old"]

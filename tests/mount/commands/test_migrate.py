@@ -11,11 +11,11 @@ import pytest
 
 from tests.support.cluster import Cluster
 from tests.support.commands import Running, fail, start, succeed
+from tests.support.messages import MISSING_DATABASE, NOT_MOUNTED
 from tests.support.migrations import AFTER_COMMIT, BROKEN, NOT_ATOMIC, REPEATABLE, SLOW, project
 from tests.support.node import Node
 from tests.support.plain import select, tables, write
 
-MISSING = "database 'default' (db.sqlite3) does not exist on this node yet."
 MIGRATE_PRIMARY = "Migrate the primary (node1) with this release."
 DONE = "Database 'default' has all migrations on this node."
 
@@ -24,7 +24,7 @@ DONE = "Database 'default' has all migrations on this node."
 def test_from_the_first_to_the_last_migration(bare_cluster: Cluster) -> None:
     primary, replica, other = bare_cluster.nodes
     with Running(replica, "litefs_migrate") as waiting:
-        assert waiting.next_line() == f"Waiting: {MISSING} {MIGRATE_PRIMARY}"
+        assert waiting.next_line() == f"Waiting: {MISSING_DATABASE} {MIGRATE_PRIMARY}"
         succeed(primary, "migrate", "contenttypes")
         line = waiting.next_line("auth")
         assert line.startswith("Waiting: database 'default' (db.sqlite3) lacks auth.0001_initial and ")
@@ -46,7 +46,7 @@ def test_from_the_first_to_the_last_migration(bare_cluster: Cluster) -> None:
 def test_a_replica_gives_up_after_the_timeout(bare_cluster: Cluster) -> None:
     replica = bare_cluster.nodes[1]
     error = fail(replica, "litefs_migrate", "--timeout", "1")
-    assert error == f"CommandError: Timed out after 1 s: {MISSING} {MIGRATE_PRIMARY}\n"
+    assert error == f"CommandError: Timed out after 1 s: {MISSING_DATABASE} {MIGRATE_PRIMARY}\n"
     succeed(bare_cluster.primary, "migrate", "contenttypes")
     bare_cluster.wait_equal()
     error = fail(replica, "litefs_migrate", "--timeout", "0")
@@ -70,7 +70,7 @@ def test_a_replica_waits_for_hours(bare_cluster: Cluster) -> None:
     """A replica that gave up would stop voting, and the primary could lose its role during a long migration."""
     primary, replica = bare_cluster.nodes[:2]
     with Running(replica, "shell", "-v0", "--command", f"exec({HOURS!r}, {{}})") as waiting:
-        assert waiting.next_line() == f"Waiting: {MISSING} {MIGRATE_PRIMARY}"
+        assert waiting.next_line() == f"Waiting: {MISSING_DATABASE} {MIGRATE_PRIMARY}"
         succeed(primary, "litefs_migrate")
         code, said = waiting.end()
         assert code == 0
@@ -92,7 +92,7 @@ def test_litefs_starts_during_the_wait(bare_cluster: Cluster) -> None:
     with Running(replica, "litefs_migrate") as waiting:
         assert "Transport endpoint is not connected" in waiting.next_line()
         replica.unmount()
-        assert f"LiteFS is not mounted at {replica.mount} on node 'node2'" in waiting.next_line()
+        assert f"{NOT_MOUNTED} {replica.mount} on node 'node2'" in waiting.next_line()
         assert os.listdir(replica.mount) == []
         replica.start()
         code, text = waiting.end()

@@ -6,6 +6,7 @@ from tests.support.cluster import Cluster
 from tests.support.commands import fail, fail_with_traceback, run, succeed
 from tests.support.fixtures import MakeCluster
 from tests.support.machine import wait_until
+from tests.support.messages import DID_NOT_RUN
 
 pytestmark = pytest.mark.slow
 
@@ -28,6 +29,6 @@ def test_an_unknown_primary_is_an_error(pair: Cluster) -> None:
     """Cron mails the error. Otherwise, nobody would notice that the command runs on no node."""
     primary, replica = pair.nodes
     primary.kill()
-    start = "CommandError: clearsessions did not run on node"
+    start = f"CommandError: clearsessions {DID_NOT_RUN}"
     expected = 1, "", f"{start} 'node2': no primary is known.\n"
     wait_until(lambda: run(replica, "litefs_on_primary", "clearsessions") == expected, "node2 has no primary")

@@ -13,6 +13,7 @@ from litefs_django.conf.directories import owner_problem
 from litefs_django.litefs.install import requirements
 from litefs_django.litefs.install.requirements import Requirement
 from tests.support.machine import free_ports
+from tests.support.messages import CANNOT_CREATE
 from tests.unit.configuring import ONE_NODE, OURS, Configure, ids, run
 
 
@@ -36,7 +37,7 @@ class TestDirectories:
             ("file/below", "is not accessible (Not a directory)"),
             ("dangling", "is a symbolic link"),
             ("dangling/below", "cannot be created: {}/dangling is not a directory"),
-            ("/proc/1/below", "does not exist, and user 0 cannot create it in /proc/1"),
+            ("/proc/1/below", CANNOT_CREATE.format(user=0, directory="/proc/1")),
         ],
     )
     def test_unusable_directory(self, configure: Configure, tmp_path: Path, key: str, path: str, problem: str) -> None:

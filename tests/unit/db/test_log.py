@@ -15,6 +15,7 @@ from litefs_django.db.backends.sqlite3.writing import standby_wait
 from litefs_django.db.current_request import RequestState
 from litefs_django.db.log import SafeLogger
 from litefs_django.exceptions import ForwardRequest, NotPrimaryError
+from tests.support.messages import HANDLER_FAILED
 
 
 def test_a_handler_whose_write_is_logged_and_fails(
@@ -30,7 +31,7 @@ def test_a_handler_whose_write_is_logged_and_fails(
     monkeypatch.setattr(logger.logger, "handlers", [Handler()])
     logger.warning("Skipped %s", "a write")
     printed = capsys.readouterr().err.splitlines()
-    assert printed == ["Skipped its write", "Skipped a write (a log handler has failed: read-only)"]
+    assert printed == ["Skipped its write", f"Skipped a write ({HANDLER_FAILED}: read-only)"]
 
 
 def test_a_failing_handler_does_not_end_the_wait_for_the_standby(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,6 +14,7 @@ from litefs_django.health.disk import formatted_size
 from litefs_django.health.facts import Facts
 from litefs_django.litefs.mount import LiteFSMount
 from litefs_django.system.errors import MountError
+from tests.support.messages import NOT_MOUNTED
 
 
 def test_mount_of_another_user(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -31,7 +32,7 @@ def test_mount_of_another_user(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) 
 def test_mounted_only_for_litefs_run(tmp_path: Path) -> None:
     settings = parse_settings({"MOUNT_PATH": str(tmp_path)}, {})
     (finding,) = check_mount(settings, LocalState(2, "none"))
-    assert (finding.level, finding.message) == ("error", f"LiteFS is not mounted at {tmp_path} for this process.")
+    assert (finding.level, finding.message) == ("error", f"{NOT_MOUNTED} {tmp_path} for this process.")
     assert "PrivateTmp" in finding.hint
 
 

@@ -15,6 +15,7 @@ from litefs_django.health.facts import Facts
 from litefs_django.health.storage_errors import explain
 from litefs_django.health.supervisor_status import SupervisorStatus
 from litefs_django.system.json_records import from_json
+from tests.support.messages import NO_BUCKET
 from tests.unit.configuring import TWO_NODES
 
 DAY = 86400.0
@@ -116,7 +117,7 @@ def test_unknown_state(tmp_path: Path, answer: dict[str, Any]) -> None:
         ({}, None),
         ({"error": "Reason.", "failing_for": 30.0, "behind": 30.0}, None),
         ({"error": "Reason.", "failing_for": 300.0, "behind": 301.0}, "The backup of db is 5 minutes behind: Reason."),
-        ({"error": "NoSuchBucket", "behind": 61.0}, "The backup of db is 1 minute behind: the bucket does not exist. "),
+        ({"error": "NoSuchBucket", "behind": 61.0}, f"The backup of db is 1 minute behind: {NO_BUCKET}. "),
         ({"behind": 61.0}, "The backup of db is 1 minute behind."),
         (
             {"error": "The test restore failed: x.", "failing_for": 61.0},

@@ -18,6 +18,7 @@ from litefs_django.jobs.cron import JobStart
 from litefs_django.jobs.cron_claims import Claim
 from litefs_django.jobs.cron_timer import Timer
 from litefs_django.system.errors import SupervisorError
+from tests.support.messages import DID_NOT_RUN
 
 DUE = 1_900_000_000.0
 PRIMARY = NodeStatus(name="web2", role="primary", primary="web2", lag=0.0)
@@ -104,7 +105,7 @@ def test_a_working_primary_decides_alone(web2: Site) -> None:
 )
 def test_a_missed_run_is_an_error(web2: Site, status: Callable[[float], NodeStatus], reason: str, seconds: int) -> None:
     web2.status = status
-    with pytest.raises(CommandError, match=f"bill did not run on node 'web2': {reason}"):
+    with pytest.raises(CommandError, match=f"bill {DID_NOT_RUN} 'web2': {reason}"):
         web2.wait()
     assert web2.now == seconds
 

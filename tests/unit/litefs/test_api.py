@@ -16,6 +16,7 @@ from litefs_django.litefs.api import LiteFSClient, NodeInfo
 from litefs_django.litefs.positions import Position
 from litefs_django.system.errors import LiteFSApiError
 from tests.support.local_server import LocalServer
+from tests.support.messages import NO_ANSWER_WITHIN
 
 INFO = (
     b'{"clusterID": "LFSC1", "isPrimary": false, "candidate": true, "path": "/data", "primary": {"hostname": "web1"}}'
@@ -172,7 +173,7 @@ def test_timeout_covers_the_whole_answer(answering: Answering, is_silent: bool) 
                 handler.wfile.write(b" ")
 
     client = answering({"/info": answer}, timeout=0.1)
-    with pytest.raises(LiteFSApiError, match=r"/info did not answer within 0\.1 s"):
+    with pytest.raises(LiteFSApiError, match=rf"/info {NO_ANSWER_WITHIN} 0\.1 s"):
         client.info()
     done.set()
 

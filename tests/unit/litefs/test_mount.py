@@ -7,6 +7,7 @@ import pytest
 from litefs_django.litefs.mount import LiteFSMount
 from litefs_django.system.errors import MountError
 from litefs_django.system.mount_table import litefs_devices
+from tests.support.messages import NOT_MOUNTED
 
 
 def test_plain_directory(tmp_path: Path) -> None:
@@ -15,7 +16,7 @@ def test_plain_directory(tmp_path: Path) -> None:
     assert tmp_path.stat().st_dev not in litefs_devices()
     with pytest.raises(MountError, match=str(tmp_path)):
         mount.lag()
-    with pytest.raises(MountError, match=r"LiteFS is not mounted at .* start it"):
+    with pytest.raises(MountError, match=rf"{NOT_MOUNTED} .* start it"):
         mount.is_primary("db.sqlite3")
     assert mount.position("db.sqlite3") is None
     assert mount.primary_name() is None

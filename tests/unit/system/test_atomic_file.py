@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from litefs_django.system.atomic_file import AtomicFile
+from tests.support.messages import BEING_WRITTEN
 
 
 def test_put(tmp_path: Path) -> None:
@@ -45,7 +46,7 @@ def test_only_one_process_at_a_time(tmp_path: Path) -> None:
     with AtomicFile(tmp_path / "whole") as part:
         part.path.write_text("half")
         with (
-            pytest.raises(OSError, match=r"another process is writing it: .*whole"),
+            pytest.raises(OSError, match=rf"{BEING_WRITTEN}: .*whole"),
             AtomicFile(tmp_path / "whole"),
         ):
             pass

@@ -7,6 +7,7 @@ import pytest
 from tests.support.backups import backup_finding
 from tests.support.clock import Clocks
 from tests.support.fixtures import MakeCluster
+from tests.support.messages import NO_BUCKET
 from tests.support.node import Node
 from tests.system.programs.backup.object_storage import ObjectStorage, credentials
 
@@ -32,7 +33,7 @@ def test_valid_storage(node: Node, storage: ObjectStorage) -> None:
     [
         ("tests", credentials("nobody"), "cannot list files: the access key is unknown.", "AWS_ACCESS_KEY_ID"),
         ("tests", credentials("admin", "wrong"), "cannot list files: the secret key is wrong.", "AWS_SECRET"),
-        ("missing", credentials(), "cannot list files: the bucket does not exist.", "Create it"),
+        ("missing", credentials(), f"cannot list files: {NO_BUCKET}.", "Create it"),
         ("tests", credentials("reader"), "cannot write files: access denied.", "s3:PutObject"),
         ("write-only", credentials("reader"), "cannot delete files: access denied.", "s3:DeleteObject"),
     ],

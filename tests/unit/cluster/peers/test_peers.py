@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from litefs_django.cluster.peers.peers import Peers, ask_all_nodes
+from tests.support.messages import NO_ANSWER_WITHIN
 from tests.unit.litefs.test_api import INFO, server
 
 METRICS = b"litefs_is_primary 1\nlitefs_lag_seconds 0\n"
@@ -46,5 +47,5 @@ def test_hanging_dns_lookup_does_not_delay_other_nodes(monkeypatch: pytest.Monke
         nodes = Peers({"a": "http://hanging.example:20202", "b": url})
         first, second = ask_all_nodes(nodes, ["a", "b"], timeout=2.0)
     release.set()
-    assert first.error == "http://hanging.example:20202/info did not answer within 2 s."
+    assert first.error == f"http://hanging.example:20202/info {NO_ANSWER_WITHIN} 2 s."
     assert second.info is not None

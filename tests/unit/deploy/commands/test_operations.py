@@ -30,6 +30,7 @@ from litefs_django.deploy.rollout.history import History
 from litefs_django.deploy.rollout.installing import enroll_machines
 from litefs_django.health.rules import Rule
 from litefs_django.system.json_records import from_json
+from tests.support.messages import ON_YOUR_COMPUTER, RETIRED
 from tests.unit.deploy.checkout import FIRST, Checkout
 from tests.unit.deploy.disk import Disk, write
 
@@ -347,7 +348,7 @@ def test_a_replaced_machine_returns_only_after_a_reinstallation(
     second.resolved_address, second.facts = "10.0.0.9", Facts()
     enroll_machines(cluster, {})
     second.resolved_address, second.facts = "10.0.0.2", old
-    assert "web2 (10.0.0.2) was removed from the site or replaced" in check_machines(cluster, monkeypatch)
+    assert f"web2 (10.0.0.2) {RETIRED}" in check_machines(cluster, monkeypatch)
     second.facts = Facts()
     enroll_machines(cluster, {})
     second.facts = replace(old, retired=second.facts.retired)
@@ -471,7 +472,7 @@ def test_a_download_takes_no_file_of_this_computer(
 def test_fixes_on_a_deployed_site(rule: Rule, arguments: str, monkeypatch: pytest.MonkeyPatch) -> None:
     by_hand = rule.problem("", "web2").hint
     monkeypatch.setenv("LITEFS_DEPLOYED", "1")
-    assert rule.problem("", "web2").hint == f"{by_hand} On your computer: manage.py litefs_deploy{arguments}"
+    assert rule.problem("", "web2").hint == f"{by_hand} {ON_YOUR_COMPUTER} manage.py litefs_deploy{arguments}"
 
 
 @pytest.mark.exhaustive

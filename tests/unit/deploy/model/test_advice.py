@@ -14,6 +14,7 @@ from litefs_django.deploy.console import Console
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.health.rules import Rule
 from litefs_django.management.commands import litefs_deploy
+from tests.support.messages import ON_YOUR_COMPUTER
 from tests.unit.deploy.model.owner import Owner
 from tests.unit.deploy.model.test_interruptions import DIES, RESTORE, VANISHES, advice, interrupted, power_on, prepare
 from tests.unit.deploy.model.world import Disk, World, code_of
@@ -85,7 +86,7 @@ def test_the_status_and_the_alert_say_how_to_replace(owner: Owner, monkeypatch: 
     monkeypatch.setenv("LITEFS_DEPLOYED", "1")
     hint = Rule.NODE_DOWN.problem("", "web2").hint
     assert "`litefs_deploy replace web2`" in hint
-    assert hint.endswith("On your computer: manage.py litefs_deploy restart web2")
+    assert hint.endswith(f"{ON_YOUR_COMPUTER} manage.py litefs_deploy restart web2")
 
 
 @pytest.mark.slow
@@ -171,10 +172,13 @@ def test_advised_commands_keep_the_deployment(owner: Owner, monkeypatch: pytest.
         assert (options["deployment"], options["subcommand"]) == ("staging", advised.split()[0])
 
 
+RUN_THERE = "run on your computer:"
+
+
 def test_an_alert_about_an_unfinished_command_asks_for_the_deployment() -> None:
     assert "add --deployment" in as_unfinished("rollback").hint
     known = as_unfinished("rollback", options=["--deployment=staging"]).hint
-    assert known == "To finish it, run on your computer: manage.py litefs_deploy --deployment=staging rollback"
+    assert known == f"To finish it, {RUN_THERE} manage.py litefs_deploy --deployment=staging rollback"
 
 
 def test_the_command_that_finishes_an_operation_keeps_the_deployment(owner: Owner) -> None:
@@ -182,7 +186,7 @@ def test_the_command_that_finishes_an_operation_keeps_the_deployment(owner: Owne
     world.disks["web1"].next_secret = "new"
     assert "litefs_deploy --deployment=staging change-" in owner.run(world, "status --deployment staging")[1]
     output = owner.run(prepare(owner, 3, "G"), "status --deployment staging")[1]
-    assert "run on your computer: manage.py litefs_deploy --deployment=staging\n" in f"{output}\n"
+    assert f"{RUN_THERE} manage.py litefs_deploy --deployment=staging\n" in f"{output}\n"
 
 
 def test_advice_names_a_deployment_that_the_settings_have_chosen() -> None:

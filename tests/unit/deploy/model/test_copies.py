@@ -7,6 +7,7 @@ import pytest
 
 from litefs_django.deploy.commands.restoring import Restore
 from litefs_django.deploy.common.kept_copy import BEFORE_MIGRATION
+from tests.support.messages import MAY_LACK_WRITES
 from tests.unit.deploy.model.owner import Owner
 from tests.unit.deploy.model.test_interruptions import RESTORE_COPY, prepare
 from tests.unit.deploy.model.world import World, code_of, kept_copy
@@ -65,7 +66,7 @@ def test_the_first_copy_remains_if_the_last_writes_cannot_be_added(
     world.failing_task = "advance_copy"
     code, output = owner.run(world, "B")
     assert (code, counts(world)) == (0, [0, 1, 1])
-    assert f"the copy {kept_copy(BEFORE_MIGRATION, 1).name} on web2 may lack the last writes" in output
+    assert f"the copy {kept_copy(BEFORE_MIGRATION, 1).name} on web2 {MAY_LACK_WRITES}" in output
     assert "is kept on" not in output
 
 

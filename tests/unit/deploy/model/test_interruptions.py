@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from litefs_django.deploy.console import Console
+from tests.support.messages import NEEDS_ROLLBACK, RETIRED
 from tests.support.variants import slow
 from tests.unit.deploy.model.owner import Owner
 from tests.unit.deploy.model.world import World, code_of
@@ -118,7 +119,7 @@ def go_on(owner: Owner, world: World, start: World, end: World, command: str) ->
         if finish is None and is_between and not needs_no_intent(owner, again, start, command, alive):
             yield "the status does not say what is unfinished"
         if finish is not None or found != end.outcome(alive) or world.is_told_to_repeat:
-            if "unless you use `litefs_deploy rollback`" in (output := owner.run(again, finish or command)[1]):
+            if NEEDS_ROLLBACK in (output := owner.run(again, finish or command)[1]):
                 output = owner.run(again, "rollback")[1]
             # Before a restore has changed anything, its copy may be on only one machine.
             lacks_copy = "No machine has the copy" in output and again.outcome(alive) == start.outcome(alive)
@@ -193,7 +194,7 @@ def test_own_code_is_unapplied_only_by_a_person(owner: Owner) -> None:
     world = World(3)
     code, output = owner.run(world, "G")
     assert (code, world.applied) == (1, ["credit", "python"])
-    assert "stay applied unless you use `litefs_deploy rollback`: python." in output
+    assert f"stay applied {NEEDS_ROLLBACK}: python." in output
     assert owner.run(world, "rollback")[0] == 0
     assert world.outcome(world.names) == World(3).outcome(world.names)
 
@@ -374,4 +375,4 @@ def test_an_older_checkout_brings_no_machine_back(owner: Owner, removal: str, co
     world.checkout = world.names
     code, output = owner.run(world, command)
     assert (code, world.log) == (1, [])
-    assert "web1 (10.0.0.1) was removed from the site or replaced" in output
+    assert f"web1 (10.0.0.1) {RETIRED}" in output

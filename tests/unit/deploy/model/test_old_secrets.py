@@ -13,6 +13,7 @@ from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.packing.environment_file import as_shell, dns_options, readable_variables
 from litefs_django.deploy.records.files import Config
 from litefs_django.deploy.rollout.old_secrets import OldSecrets
+from tests.support.messages import MIGRATES_AGAIN
 from tests.unit.deploy.model.owner import Owner
 from tests.unit.deploy.model.test_interruptions import prepare
 from tests.unit.deploy.model.world import Vanished, World
@@ -106,7 +107,7 @@ def test_the_survivor_has_missed_a_new_secret(owner: Owner, world: World, tmp_pa
 def test_data_from_between_two_migrations_keeps_the_newer_code(owner: Owner, world: World) -> None:
     owner.run(world, "B")
     world.is_backup_half_migrated = True
-    assert "release B123 will apply its later migrations" in owner.run(world, RESTORE)[1]
+    assert f"release B123 {MIGRATES_AGAIN}" in owner.run(world, RESTORE)[1]
     assert world.disks["web1"].current == "B123"
 
 

@@ -13,6 +13,7 @@ from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.node_settings import MEDIA
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.rollout import deploying, installing
+from tests.support.messages import MIGRATES_AGAIN
 from tests.unit.deploy.model.owner import Owner
 from tests.unit.deploy.model.test_interruptions import advice, copy, interrupted, power_on
 from tests.unit.deploy.model.world import Vanished, World, code_of
@@ -114,7 +115,7 @@ def test_no_way_leads_back_to_a_release_that_is_too_old(owner: Owner) -> None:
     code, output = owner.run(world, "rollback")
     assert (code, world.log[steps:]) == (1, [])
     assert "its litefs_django is too old" in output
-    assert "will apply its later migrations" in owner.run(world, RESTORE)[1]
+    assert MIGRATES_AGAIN in owner.run(world, RESTORE)[1]
     assert served(world) == ["B"] * 3
 
 

@@ -6,6 +6,7 @@ import django
 import pytest
 
 from tests.support.machine import ROOT
+from tests.support.messages import QUERY_AT_IMPORT
 from tests.support.variants import slow
 from tests.unit.deploy.checkout import FIRST, VERBOSE, Checkout
 
@@ -146,7 +147,7 @@ def test_a_query_at_import(checkout: Checkout) -> None:
     query = 'if "litefs_settings" in sys.modules: connection.cursor().execute("SELECT * FROM auth_group")'
     checkout.add({"shop/models.py": f"import sys\nfrom django.db import connection\n{query}"})
     refusal = checkout.deploy(*FIRST).refusal
-    assert "The site queries the database at import or in ready()" in refusal
+    assert QUERY_AT_IMPORT in refusal
     assert "INCLUDE" not in refusal
 
 

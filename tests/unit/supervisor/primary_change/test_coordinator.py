@@ -12,6 +12,7 @@ from litefs_django.ipc.unfinished_requests import Kind
 from litefs_django.supervisor.primary_change import coordinator, view_wait
 from litefs_django.supervisor.primary_change.decision import Defect
 from litefs_django.system.errors import SupervisorError
+from tests.support.messages import NO_PRIMARY
 
 
 def promote(*followed: str | None) -> str:
@@ -32,7 +33,7 @@ def test_right_after_a_change_of_primary(monkeypatch: pytest.MonkeyPatch) -> Non
 
 def test_without_a_primary(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(coordinator, "_FOLLOW_TIMEOUT", 0.1)
-    with pytest.raises(SupervisorError, match="There is no primary now"):
+    with pytest.raises(SupervisorError, match=NO_PRIMARY):
         promote()
 
 

@@ -8,6 +8,7 @@ import pytest
 from litefs_django.ipc import shared_mounts
 from litefs_django.supervisor.start.directory_locks import lock_directory, lock_mount_path, prepare_shared_directories
 from litefs_django.system.errors import SupervisorError
+from tests.support.messages import IN_USE
 
 
 def test_creates_and_locks_the_directory(tmp_path: Path) -> None:
@@ -34,7 +35,7 @@ def test_only_a_dead_shared_directory_is_unmounted(tmp_path: Path, monkeypatch: 
     monkeypatch.setattr(shared_mounts, "is_mounted", lambda path: True)
     monkeypatch.setattr(shared_mounts, "release", release)
     monkeypatch.setattr(os, "statvfs", Mock(side_effect=[TimeoutError(), OSError(errno.ENOTCONN, "not connected")]))
-    with pytest.raises(SupervisorError, match="in use by another litefs_run"):
+    with pytest.raises(SupervisorError, match=IN_USE):
         prepare_shared_directories(settings)
     release.assert_not_called()
     prepare_shared_directories(settings)
