@@ -58,6 +58,8 @@ def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Without FUSE, the first test of real nodes ends the run. With skips, it could pass without any cluster."""
+    if item.get_closest_marker("alone") and int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")) > 1:
+        pytest.fail('This test needs the machine for itself. Omit -n, or add -m "not alone".', pytrace=False)
     if _uses_litefs(item) and (problem := fuse_problem()):
         item.session.shouldfail = f"Real nodes cannot run here: {problem}"
         hint = "`sh tests/run.sh check` looks for the fix. Only tests/unit runs without FUSE."

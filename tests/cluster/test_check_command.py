@@ -114,34 +114,23 @@ def test_a_litefs_that_is_stopped(trio: Cluster, index: int) -> None:
     assert f"{no_answer(node)} within 2 s." in errors
 
 
-def wait_for_errors(node: Node, *beginnings: str) -> None:
-    """Repeat the check until it has exactly these errors. It gives the other nodes only a second to answer."""
-    errors: list[str] = []
-
-    def has_them() -> bool:
-        errors[:] = errors_in(check(node)[1])
-        return len(errors) == len(beginnings) and all(map(str.startswith, errors, beginnings, strict=True))
-
-    wait_until(has_them, lambda: f"the errors are as expected: {errors}", timeout=60)
-
-
 @pytest.mark.exhaustive
 def test_what_prevents_the_start_of_a_node(trio: Cluster) -> None:
     node = trio.nodes[2]
     node.stop()
-    wait_for_errors(node)
+    assert errors_in(check(node)[1]) == []
 
-    other_primary = """LITEFS["PRIMARY"] is 'node3' on this node, but 'node1' """
-    wait_until(lambda: other_primary in " ".join(errors_in(check(node, PRIMARY="node3")[1])), "it finds node1")
+    _, found = check(node, PRIMARY="node3")
+    assert any("'node1' is the primary of the running cluster" in error for error in errors_in(found))
 
     port = node.member["RELAY_PORT"]
     with socket.create_server(("127.0.0.1", port)):
-        wait_for_errors(node, f"Another process uses 127.0.0.1, port {port} (RELAY_PORT).")
+        assert errors_in(check(node)[1]) == [f"Another process uses 127.0.0.1, port {port} (RELAY_PORT)."]
 
     own = (node.data / "clusterid").read_text().strip()
     (node.data / "clusterid").write_text("LFSC0000000000000000\n")
-    clusters = f"belongs to cluster LFSC0000000000000000, but node1 to cluster {own}."
-    wait_for_errors(node, f"LITEFS[\"DATA_PATH\"]: '{node.data}' {clusters}")
+    (error,) = errors_in(check(node)[1])
+    assert f"'{node.data}' belongs to cluster LFSC0000000000000000, but node1 to cluster {own}." in error
 
 
 @pytest.mark.exhaustive

@@ -48,4 +48,4 @@ def test_health_check_while_litefs_hangs(cluster: Cluster, serve: Serve, server:
     with node.paused("litefs"), taking(1, below=5):
         reply = node.fetch("GET", "/litefs/readiness")
     assert reply.status == 503
-    assert "1 s" in reply.json["reason"]
+    assert " 1 s" in reply.json["reason"]

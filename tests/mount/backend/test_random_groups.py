@@ -1,7 +1,7 @@
 """Random programs in many threads observe the same as with Django's own backend, where they run one by one.
 
 Each thread has rows of its own, so its results do not depend on the order of the threads. They share a counter, whose
-values show that all commits have one order.
+values show that all commits have one order. LITEFS_TEST_SEEDS sets the number of programs.
 """
 
 import os

@@ -10,7 +10,6 @@ from contextlib import contextmanager
 
 from tests.support.machine import wait_until
 from tests.support.name_server import SECRET, TOKEN, named_command
-from tests.support.verdicts import check_duration
 from tests.system.deploy.guestbook import ALL, FIRST, add_data_and_secrets, page, primary, wait_for_problems
 from tests.system.deploy.machines import COMPUTER, Machines, address, address6, run
 from tests.system.deploy.project import DOMAIN, SETTINGS, Project, request
@@ -103,8 +102,8 @@ def lose_the_primary(project: Project, machines: Machines) -> None:
     began = time.monotonic()
     machines.cut_power(lost)
     wait_for_records(machines, *machines.running)
-    print(f"The records changed {time.monotonic() - began:.1f} s after the power cut.")
-    check_duration(time.monotonic() - began, below=30)
+    # check_duration() would repeat the whole story.
+    assert time.monotonic() - began < 30
     visit_by_name(machines)
 
 
@@ -161,6 +160,7 @@ def cut_the_primary_off(project: Project, machines: Machines) -> None:
 def replace_a_machine(project: Project, machines: Machines) -> None:
     """This computer lacks the token."""
     machines.cut_power(3)
+    wait_until(lambda: request(machines, 1, text="without web3")[0] == 200, "the others write")
     machines.boot(5)
     project.replace(SETTINGS, address(3), address(5))
     (project.path / ".env.production").unlink()

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.machine import wait_until
+from tests.support.messages import NO_STANDBY
 from tests.system.deploy import balancer, dns
 from tests.system.deploy.guestbook import (
     ALL,
@@ -21,6 +22,7 @@ from tests.system.deploy.guestbook import (
     GO,
     WAITING_OPERATION,
     add_data_and_secrets,
+    as_site,
     count_timers,
     node_process,
     page,
@@ -43,6 +45,14 @@ STATE = "/var/lib/litefs-site"
 NODE_KEY = "/etc/caddy/litefs-node.pem"
 SCHEDULE = {"""shell --command 'open("/var/tmp/works")'""": "2099-01-01"}
 CACHES = {"default": {"BACKEND": "litefs_django.cache.DatabaseCache", "LOCATION": "cache"}}
+WRITE_IN_TRIAL = """
+import contextlib, os, pathlib
+def write(*arguments):
+    with contextlib.suppress(PermissionError):
+        if "LITEFS_REHEARSAL" in os.environ:
+            pathlib.Path("media/trial").write_text("of the trial")
+Migration.operations.append(migrations.RunPython(write, write))
+"""
 REPORT = """
 import time
 from django.db import transaction
@@ -185,10 +195,11 @@ def report_the_failures(project: Project, machines: Machines) -> None:
 def miss_a_deploy(project: Project, machines: Machines) -> None:
     """The machine returns, and passes its requests to the others until the owner follows the advice."""
     (lost,) = set(ALL) - set(machines.running)
-    project.add_column("views")
+    project.append(project.add_column("views"), WRITE_IN_TRIAL)
     release = project.next_release()
-    assert f"Turn web{lost} on" in project.deploy(code=1)
+    assert f"Turn web{lost} on" in project.deploy("--noinput", code=1)
     assert releases(machines) == {release}
+    assert as_site(machines, lost % 3 + 1, "ls media") == "a.txt\n", "the trial has changed a real file"
 
     machines.boot(lost)
     wait_for_problems(machines, lost % 3 + 1, "release-outdated")
@@ -282,7 +293,7 @@ def change_a_secret_beside_readers(project: Project, machines: Machines) -> None
     assert not processes & {node_process(machines, number) for number in ALL}
     assert page(machines, 1)["secret"] == "second"
     for number in ALL:
-        assert "No other node receives writes" not in machines.run(number, f"journalctl --since=@{began}")
+        assert NO_STANDBY not in machines.run(number, f"journalctl --since=@{began}")
     wait_until(lambda: received(machines, "beat/second"), "the heartbeat has its new URL")
 
 
@@ -360,6 +371,7 @@ def lose_the_primary_between_two_migrations(project: Project, machines: Machines
         machines.wait_for(number, "test ! -e /run/litefs-deploy/token && grep -q ^held /run/litefs-site/server")
         machines.run(number, GO)
     assert "litefs_deploy rollback\n" in project.deploy("status", code=1)
+    assert "interrupted rollback" in project.deploy("--noinput", code=1)
     output = project.deploy("rollback", *APPROVAL, code=1)  # a machine is down
     assert f"Migrations to unapply: guestbook.{Path(first).stem}." in output
     assert re.search(f"as they were before are in \\S+ on web{lost}, or else", output)

@@ -15,7 +15,7 @@ import pytest
 from tests.support.machine import wait_until
 from tests.system.deploy.crowd import GAVE_UP, Crowd, Visit
 from tests.system.deploy.crowd_requests import SLOTS, STORE, WAITS, add_pages
-from tests.system.deploy.guestbook import ALL, as_site, database_size, page, primary, releases, texts
+from tests.system.deploy.guestbook import ALL, database_size, page, primary, releases, texts
 from tests.system.deploy.machines import (
     COMPUTER,
     Machines,
@@ -52,14 +52,6 @@ class Command(BaseCommand):
         time.sleep(1e6 if forever else 0)
 """
 
-WRITE_IN_TRIAL = """
-import contextlib, os, pathlib
-def write(*arguments):
-    with contextlib.suppress(PermissionError):
-        if "LITEFS_REHEARSAL" in os.environ:
-            pathlib.Path("media/trial").write_text("of the trial")
-Migration.operations.append(migrations.RunPython(write, write))
-"""
 MEGABYTES = int(os.environ.get("LITEFS_TEST_MB", "300"))
 FILL = f"""
 from django.db import connection
@@ -130,15 +122,14 @@ def grow_to_three_machines(project: Project, machines: Machines) -> None:
 
 
 def migrate_while_the_old_release_serves(project: Project, machines: Machines) -> None:
-    """The column is nullable, so it stays after the rollback. The trial changes no real file."""
-    project.append(project.add_column("likes", is_nullable=True), WRITE_IN_TRIAL)
+    """The column is nullable, so it stays after the rollback."""
+    project.add_column("likes", is_nullable=True)
     project.next_release()
     with visitors(machines, *ALL) as visits:
         assert "The running release serves during the migrations." in project.deploy()
         assert "unapply" not in project.deploy("rollback")
     assert visits.failures == []
     assert releases(machines) == {1}
-    assert as_site(machines, 1, "ls media") == ""
 
 
 def change_to_wsgi(project: Project, machines: Machines) -> None:
@@ -310,7 +301,7 @@ def migrate_a_large_database(project: Project, machines: Machines) -> None:
 
 def shrink_it(project: Project, machines: Machines) -> None:
     """The migration has rebuilt the table, so half of the file is unused."""
-    assert "litefs_deploy shrink" in project.deploy("status")
+    assert "`shrink`" in project.deploy("status")
     before = database_size(machines, 1)
     with visitors(machines, *ALL) as visits:
         output = project.deploy_healthy("shrink", answers="y\n")

@@ -15,6 +15,7 @@ import pytest
 from litefs_django.deploy.packing.own_package import WHEEL_NAME, make_wheel
 from tests.support.machine import ROOT, built_once, conda_package, litefs, wait_until
 from tests.support.markdown import code_after
+from tests.support.messages import ALL_MIGRATED, IN_USE, TAKES_ROLE
 from tests.support.python_builds import VERSIONS, archive
 from tests.system.deploy.cache import built_today
 from tests.system.deploy.machines import COMPUTER, Machines, debian_mirror, run
@@ -123,9 +124,9 @@ def update_a_cluster_with_compose(project: Project, docker: Machines) -> None:
     rounds = [line.split() for line in docker.run(1, "cat /statuses").splitlines()[:-1]]
     print(f"{len(rounds)} rounds of requests to all nodes, with the statuses {set(sum(rounds, []))}")  # noqa: RUF017
     assert all(statuses.count("200") >= 2 and set(statuses) <= {"200", "000"} for statuses in rounds)
-    assert "this node takes the primary role" in docker.run(1, f"{compose}docker compose logs web1")
+    assert TAKES_ROLE in docker.run(1, f"{compose}docker compose logs web1")
     manage = f"{compose}docker compose exec -T web3 python manage.py"
-    assert "All nodes have all migrations." in docker.run(1, f"{manage} litefs_migrate --check")
+    assert ALL_MIGRATED in docker.run(1, f"{manage} litefs_migrate --check")
     assert "[X] 0004_added" in docker.run(1, f"{manage} showmigrations board")
     wait_until(lambda: docker.ssh(1, f"{manage} litefs_status").returncode == 0, "the cluster is healthy")
     docker.run(1, f"{compose}docker compose down")
@@ -179,7 +180,7 @@ def run_single_containers(project: Project, docker: Machines) -> None:
 
     # Beside the old container, as Kamal and Coolify do it by default; then after it.
     docker.run(1, re.sub(r"--publish \S+", "", in_cluster("beside", 1)))
-    wait_for_log("beside", "in use by another litefs_run. Stop it first, also if it runs in a container")
+    wait_for_log("beside", f"{IN_USE}. Stop it first, also if it runs in a container")
     docker.run(1, f"docker rm --force beside; docker stop old1\n{in_cluster('new1', 1)}")
     wait_until_healthy("new1", "old2", "old3")
 

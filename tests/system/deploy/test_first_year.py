@@ -6,6 +6,8 @@ from contextlib import contextmanager
 
 import pytest
 
+from tests.support.machine import wait_until
+from tests.support.messages import MAY_LACK_WRITES
 from tests.system.deploy import dns
 from tests.system.deploy.guestbook import (
     ALL,
@@ -125,7 +127,7 @@ def add_and_remove_a_machine(project: Project, machines: Machines) -> None:
     project.append(SETTINGS, 'LITEFS["NODES"]["web4"]["PRIORITY"] = 0')
     with unnoticed(machines):
         project.deploy()
-        assert page(machines, 4)["entry"] == "web4"
+        wait_until(lambda: page(machines, 4)["entry"] == "web4", "it serves its own visitors")
         assert project.deploy("manage", "litefs_members").split()[-3:] == ["web1", "web2", "web3"]
         project.deploy("manage", "litefs_members", "--add=web4")
         deployed = project.release
@@ -146,7 +148,7 @@ def undo_a_migration(project: Project, machines: Machines) -> None:
     assert request(machines, 1, text="before the migration")[0] == 200
     saved = texts(machines)
     output = project.deploy(*APPROVAL)
-    assert "may lack the last writes" not in output
+    assert MAY_LACK_WRITES not in output
     (copy,) = re.findall(r"litefs_deploy restore (\S+)`", output)
     assert sum(copy in machines.run(number, f"ls {COPIES}") for number in ALL) == 2
     assert request(machines, 1, text="after the migration")[0] == 200
@@ -179,6 +181,7 @@ def lose_the_majority(project: Project, machines: Machines) -> None:
     """The owner first gets the data, as docs/howto/leave.md has it. In the end, the lost machines return."""
     (deployed,) = releases(machines)
     saved = texts(machines, 1)
+    as_site(machines, 1, "printf last > media/last.txt")
     project.append(URLS, "half a line (")
     for number in (2, 5):
         machines.cut_power(number)
@@ -186,6 +189,7 @@ def lose_the_majority(project: Project, machines: Machines) -> None:
     assert "`litefs_deploy abandon-lost`" in project.deploy("status", code=1)
     project.deploy("download", str(machines.directory / "downloaded"))
     assert texts_in(machines.directory / "downloaded/db.sqlite3") == saved
+    assert (machines.directory / "downloaded/media/last.txt").read_text() == "last"
     key = project.deploy("secret-key").splitlines()[-1]
     assert f"SECRET_KEY={key}\n" in machines.run(1, "cat /etc/litefs-site/secrets")
 

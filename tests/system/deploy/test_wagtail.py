@@ -58,7 +58,7 @@ def test_wagtail(project: Project, machines: Machines) -> None:
 def deploy_images_and_documents(site: Project, machines: Machines) -> None:
     """Images that the site shows are readable, and documents stay private."""
     requirements = [f"{name}=={metadata.version(name)}" for name in ("django", "wagtail")]
-    shutil.copytree(cached_wheels(*requirements, debian=12), machines.wheels, dirs_exist_ok=True)
+    shutil.copytree(cached_wheels(*requirements, debian=13), machines.wheels, dirs_exist_ok=True)
     site.write("requirements.txt", "\n".join(requirements))
     site.append("cms/settings/base.py", 'INSTALLED_APPS += ["litefs_django"]')
     site.append("cms/settings/production.py", f"CACHES = {CACHES!r}")

@@ -16,6 +16,7 @@ from packaging.utils import parse_sdist_filename
 from litefs_django.litefs.install import binary, build
 from tests.support.machine import ROOT, free_ports
 from tests.support.requirements import require_program
+from tests.support.variants import exhaustive
 from tests.system.package import licences
 from tests.system.package.description import relative_links
 
@@ -169,9 +170,9 @@ class TestInstalled:
         site.shows_that_it_runs()
 
     @pytest.mark.timeout(900)
-    def test_without_litefs_it_is_built(self, tmp_path: Path) -> None:
-        """This wheel is made from the sdist, as pip would make it."""
-        site = Installation(tmp_path, f"{only(PURE)}[build]")
+    @pytest.mark.parametrize("pattern", [PURE, exhaustive(SDIST)])
+    def test_without_litefs_it_is_built(self, tmp_path: Path, pattern: str) -> None:
+        site = Installation(tmp_path, f"{only(pattern)}[build]")
         said = site.manage("litefs_install")
         assert f"LiteFS {binary.VERSION}: {tmp_path}/venv/bin/litefs-{binary.VERSION}\n" in said
         site.shows_that_it_runs()
