@@ -267,7 +267,7 @@ def write_into_the_release(project: Project, machines: Machines) -> None:
     assert request(machines, 1, "/write/scans/2.txt")[0] == 500
     log = project.deploy("logs", "--since=2m")
     assert "touch: cannot touch 'worker': Permission denied" in log
-    (advice,) = re.findall(r"LITEFS_DEPLOY\[.*scans.*", log)
+    (advice,) = re.findall(r"LITEFS_DEPLOY.*scans.*", log)
     project.append(SETTINGS, advice)
     project.replace(SETTINGS, ', "not-installed"', "")
     assert "Cannot write 'manage.py'" in project.deploy("manage", "shell", "--command=open('manage.py', 'a')", code=1)
@@ -278,6 +278,8 @@ def write_into_the_release(project: Project, machines: Machines) -> None:
 
 def update_the_requirements(project: Project, machines: Machines) -> None:
     """The settings have the line that the log has advised."""
+    # A run that is due during one of the next steps' reboots and stops would be lost, and rightly be reported.
+    project.append(SETTINGS, 'LITEFS_DEPLOY["SCHEDULE"] = {}')
     project.deploy_healthy("--update-requirements")
     assert installed_addons(machines) == ["addon-2.dist-info", "addon_b-1.dist-info"]
     assert request(machines, 1, "/write/scans/2.txt")[0] == 200
@@ -313,7 +315,7 @@ def rebuild_with_a_witness(project: Project, machines: Machines) -> None:
     new = '"root@10.0.0.2", "web2": "root@10.0.0.3", "witness": "root@10.0.0.4",'
     project.replace(SETTINGS, '"admin@10.0.0.1",', new)
     project.replace(SETTINGS, '"WITNESSES": []', '"WITNESSES": ["witness"]')
-    project.append(SETTINGS, 'LITEFS_DEPLOY |= {"WORKERS": [], "SCHEDULE": {}}')
+    project.append(SETTINGS, 'LITEFS_DEPLOY["WORKERS"] = []')
     for number in (2, 3):
         machines.run(number, "install -d -m 777 /typo")
     project.replace(SETTINGS, "///backup", "///typo")
