@@ -26,6 +26,11 @@ LOG = (
 )
 
 
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """CI runs other stages beside the first stories, so the one with three machines comes last."""
+    items.sort(key=lambda item: item.name == "test_first_month")
+
+
 @pytest.fixture(scope="session")
 def can_boot() -> None:
     require("only root can start machines" if os.geteuid() else None)
