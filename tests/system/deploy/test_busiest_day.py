@@ -103,6 +103,7 @@ def deploy_asgi_on_one_machine(project: Project, machines: Machines) -> None:
     project.write_first_settings(DOMAIN, "root@10.0.0.1")
     jobs = {"WORKERS": ["python manage.py note worker --forever"], "SCHEDULE": {f"note '{ODD_TEXT}'": "*:*:0/5"}}
     project.append(SETTINGS, f"LITEFS_DEPLOY |= {jobs!r}")
+    project.append(SETTINGS, f'LITEFS["READS"] = ["{WAITS}"]')  # so that a crowd overloads each machine
     project.deploy_healthy(DOMAIN, "root@10.0.0.1", "--no-copy-data")
     assert "uvicorn" in machines.run(1, "ls /srv/litefs-site/current/venv/bin")
     wait_until(lambda: {"worker", ODD_TEXT} <= set(texts(machines, 1)), "the worker and the command have run")
