@@ -28,7 +28,10 @@ def test_an_outage(start_cluster: MakeCluster, server: str, options: dict[str, A
     cluster.wait_equal()
     primary.kill_server()
     primary.kill_remaining()
-    if not options.get("bare"):
+    if options.get("bare"):
+        # Without a supervisor, the outage begins when LiteFS's lag reaches FORWARDING_TIMEOUT.
+        replica.wait_for(lambda: replica.fetch("GET", "/authors/").get("Cache-Control"), "there is an outage")
+    else:
         replica.wait_for(lambda: replica.node_file.seconds_without_primary() > 2, "there is an outage")
         assert [replica.fetch("GET", f"/litefs/{name}").status for name in ("serving", "readiness")] == [503, 200]
 
