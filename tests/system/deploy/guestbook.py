@@ -129,6 +129,11 @@ def wait_for_problems(machines: Machines, number: int, *ids: str) -> None:
     wait_until(lambda: all(map(status().count, wanted)), f"the status has {wanted}", context=status)
 
 
+def wait_until_it_serves(machines: Machines, number: int, **options: Any) -> None:
+    """Wait until a machine no longer passes its visitors on. `options` are those of `wait_until`."""
+    wait_until(lambda: page(machines, number)["entry"] == f"web{number}", "it serves its own visitors", **options)
+
+
 def wait_until_unlocked(machines: Machines) -> None:
     """Wait until the machines have finished what a killed command had begun."""
     for number in machines.running:

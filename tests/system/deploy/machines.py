@@ -243,14 +243,13 @@ class Machines(CleanedUp):
         """Return the beginning of a command of this computer that runs in the network of a machine."""
         return self.enter(self._networks[number])
 
-    def start_on_computer(self, command: Sequence[str | Path], log: str) -> subprocess.Popen[bytes]:
+    def start_on_computer(self, command: Sequence[str | Path], log: str) -> None:
         """Run a server until the end. `servers` has it under the name of its log."""
         with (self.directory / log).open("w") as output:
             process = subprocess.Popen([*self.enter(self.computer), *command], stdout=output, stderr=output)
         self._stack.callback(process.wait)
         self._stack.callback(process.kill)
         self.servers[log] = process
-        return process
 
     def set_hosts(self, records: dict[str, Sequence[int]]) -> None:
         """Set the addresses of names, for the computer."""

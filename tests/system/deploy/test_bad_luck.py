@@ -31,6 +31,7 @@ from tests.system.deploy.guestbook import (
     texts,
     undisturbed,
     wait_for_problems,
+    wait_until_it_serves,
     wait_until_unlocked,
 )
 from tests.system.deploy.machines import (
@@ -211,7 +212,7 @@ def miss_a_deploy(project: Project, machines: Machines) -> None:
     assert "Starting gunicorn" not in machines.run(lost, "journalctl --sync; journalctl --boot --unit=litefs-site")
 
     project.deploy_healthy("restart", f"web{lost}")
-    wait_until(lambda: page(machines, lost)["entry"] == f"web{lost}", "it serves its own visitors")
+    wait_until_it_serves(machines, lost)
     assert releases(machines, lost) == {release}
 
 
@@ -323,7 +324,7 @@ def resync_the_primary(project: Project, machines: Machines) -> None:
         assert f"{STATE}/before_resync" in project.deploy_healthy("resync", f"web{number}", answers="y\n")
     assert visits.failures == []
     assert machines.run(number, f"stat --format=%i {STATE}/before_resync/*/dbs/db.sqlite3/database") == old_file
-    wait_until(lambda: page(machines, number)["entry"] == f"web{number}", "it serves its own visitors")
+    wait_until_it_serves(machines, number)
     assert texts(machines, number)[: len(saved)] == saved
 
 

@@ -15,7 +15,7 @@ import pytest
 from tests.support.machine import wait_until
 from tests.system.deploy.crowd import GAVE_UP, Crowd, Visit
 from tests.system.deploy.crowd_requests import SLOTS, STORE, WAITS, add_pages
-from tests.system.deploy.guestbook import ALL, database_size, page, primary, releases, texts
+from tests.system.deploy.guestbook import ALL, database_size, page, primary, releases, texts, wait_until_it_serves
 from tests.system.deploy.machines import (
     COMPUTER,
     Machines,
@@ -231,7 +231,7 @@ def serve_slow_visitors(project: Project, machines: Machines) -> None:
         )
         others.wait_for_more()
         # The fast beginnings of the transfers may have made Caddy use another machine.
-        wait_until(lambda: page(machines, first)["entry"] == f"web{first}", "it serves its own visitors", timeout=20)
+        wait_until_it_serves(machines, first, timeout=20)
     assert_enough_memory(machines)
     assert (transfers.failures, transfers.completed) == ([], 6)
     assert others.failures == []

@@ -6,19 +6,18 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.support.machine import wait_until
 from tests.support.messages import MAY_LACK_WRITES
 from tests.system.deploy import dns
 from tests.system.deploy.guestbook import (
     ALL,
     APPROVAL,
     as_site,
-    page,
     primary,
     releases,
     texts,
     texts_in,
     wait_for_problems,
+    wait_until_it_serves,
 )
 from tests.system.deploy.machines import (
     Machines,
@@ -127,7 +126,7 @@ def add_and_remove_a_machine(project: Project, machines: Machines) -> None:
     project.append(SETTINGS, 'LITEFS["NODES"]["web4"]["PRIORITY"] = 0')
     with unnoticed(machines):
         project.deploy()
-        wait_until(lambda: page(machines, 4)["entry"] == "web4", "it serves its own visitors")
+        wait_until_it_serves(machines, 4)
         assert project.deploy("manage", "litefs_members").split()[-3:] == ["web1", "web2", "web3"]
         project.deploy("manage", "litefs_members", "--add=web4")
         deployed = project.release
