@@ -56,10 +56,18 @@ def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
     items.sort(key=shared_cluster, reverse=True)
 
 
+def _check_that_it_is_alone(item: pytest.Item) -> None:
+    in_release = ("tests/system/deploy/", "tests/system/third_party/") if item.get_closest_marker("exhaustive") else ()
+    if item.nodeid.startswith("tests/system/") and not item.nodeid.startswith(("tests/system/programs/", *in_release)):
+        pytest.fail("CI runs this folder beside others. tests/README.md says where `alone` works.", pytrace=False)
+    if int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")) > 1:
+        pytest.fail('This test needs the machine for itself. Omit -n, or add -m "not alone".', pytrace=False)
+
+
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Without FUSE, the first test of real nodes ends the run. With skips, it could pass without any cluster."""
-    if item.get_closest_marker("alone") and int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")) > 1:
-        pytest.fail('This test needs the machine for itself. Omit -n, or add -m "not alone".', pytrace=False)
+    if item.get_closest_marker("alone"):
+        _check_that_it_is_alone(item)
     if _uses_litefs(item) and (problem := fuse_problem()):
         item.session.shouldfail = f"Real nodes cannot run here: {problem}"
         hint = "`sh tests/run.sh check` looks for the fix. Only tests/unit runs without FUSE."

@@ -21,8 +21,7 @@ def choose(words: Sequence[str]) -> dict[int, Fault]:
     for word in words:
         named = {number: fault for number, fault in numbered.items() if word in (str(number), fault.name, fault.breaks)}
         if not named:
-            choices = "".join(f"\n{number:4}  {fault.breaks}: {fault.name}" for number, fault in numbered.items())
-            raise ValueError(f"There is no fault {word!r}. Choose from:{choices}")
+            raise ValueError(f"There is no fault {word!r}. --list shows them.")
         chosen |= named
     return chosen or numbered
 
@@ -49,10 +48,16 @@ def main() -> int:
     parser.add_argument(
         "words", nargs="*", metavar="NAME|NUMBER", help="Of a fault, or the name of what faults break. Default: all."
     )
+    parser.add_argument("--list", action="store_true", help="Only print the faults, each with its test.")
+    options = parser.parse_args()
     try:
-        faults = choose(parser.parse_args().words)
+        faults = choose(options.words)
     except ValueError as error:
         parser.error(str(error))
+    if options.list:
+        for number, fault in faults.items():
+            print(f"{number:2}. {fault.name} (breaks: {fault.breaks})\n    {fault.test}")
+        return 0
     with tempfile.TemporaryDirectory() as directory:
         return report(Runner(Path(__file__).parents[2], Path(directory)), faults)
 
