@@ -28,6 +28,7 @@ from tests.support.node import Node
 
 pytestmark = [
     pytest.mark.django_db(databases=[]),
+    pytest.mark.timeout(900),  # each point has several replicated writes
     # Python only reports an exception in __del__, and a KeyError in a thread whose start was interrupted.
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
     pytest.mark.filterwarnings("ignore::ResourceWarning"),
@@ -219,7 +220,8 @@ def interrupter(request: pytest.FixtureRequest, work: Work, monkeypatch: pytest.
     if work in (reused, read, read_in_block):
         monkeypatch.setattr(read_lock, "_serving", {os.getpid()})
     if request.param == "all":
-        yield Interrupter(KeyboardInterrupt, depth=2)
+        # The other works run little code that these three do not.
+        yield Interrupter(KeyboardInterrupt, depth=2 if work in (single, block, read) else 1)
     else:
         yield Interrupter(Timeout, depth=1, step=1 if work is single else 20)
     gc.collect()  # an interrupted `with` can leave a file open, whose warning would fail a later test

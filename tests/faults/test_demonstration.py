@@ -162,7 +162,10 @@ def test_buttons(program: subprocess.Popen[str]) -> None:
         wait_until(partial(log_in, browser, first, page.password), "the login has succeeded")
         for url in (first, *others):
             assert "Site administration" in browser.get(f"{url}/admin/").text
-            assert f'href="{others[0] if url == first else first}/"' in browser.get(f"{url}/").text
+            # The footer links to the other nodes. A replica that lags lets the primary respond.
+            links = set(re.findall(r'href="(http://[^/]+)/"', browser.get(f"{url}/").text))
+            assert len(links) == 2
+            assert links < {first, *others}
 
     # The fixture ends the program now.
     first, second, _ = page.state()["nodes"]

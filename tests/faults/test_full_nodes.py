@@ -71,8 +71,12 @@ def restart_lease_process(node: Node) -> None:
 
 
 def assert_takes_over(free: Node, full: Node) -> None:
-    free.wait_for(free.is_primary, "the node with free space is the primary", timeout=30)
+    assert_is_elected(free, full)
     create_tags(free, "after the failover")
+
+
+def assert_is_elected(free: Node, full: Node) -> None:
+    free.wait_for(free.is_primary, "the node with free space is the primary", timeout=30)
     assert RaftFile(full.data / "raft").record.term == free.lease_status()["term"]
     assert not full.found("cannot vote")
     assert not full.found("Cannot write")
@@ -87,9 +91,13 @@ def test_full_standby_is_replaced_and_votes(start_cluster: MakeCluster) -> None:
     primary.wait_for(lambda: primary.standby_names() == [free.name], "the other replica is the standby", timeout=30)
     create_tags(primary, "one")  # the full node cannot apply it
     restart_lease_process(full)
-    exhaust_disk(full.data)
+    fillers = exhaust_disk(full.data)
     primary.kill("all")
-    assert_takes_over(free, full)
+    assert_is_elected(free, full)
+    # It lacks a transaction, so the new primary has no standby until there is space.
+    shutil.rmtree(fillers)
+    free.wait_for(free.has_standby, "the other node is the standby", timeout=30)
+    create_tags(free, "two")
 
 
 @pytest.mark.exhaustive

@@ -22,14 +22,15 @@ from tests.support.machine import SECRET
 from tests.support.pages import add_author, authors, ran_on
 
 PAGES = 100  # more than a worker runs at once
+TIMEOUT = 10  # a new server on a busy machine has to respond to all of them in this time
 # The tunnel would lead past the proxy. Prints a line for each attempt after FORWARDING_TIMEOUT.
-CONFIG = """
+CONFIG = f"""
 import os
 from litefs_django.forwarding import attempt, waiting
 attempt.MAX_TUNNELED = -1
 next_pause = waiting.Wait.next_pause
 def report(wait):
-    if wait.waited > 3:
+    if wait.waited > {TIMEOUT}:
         os.write(1, b"still held\\n")
     return next_pause(wait)
 waiting.Wait.next_pause = report
@@ -81,9 +82,8 @@ def test_a_replica_holds_requests_beyond_its_timeout(
         room.open()
         url = stack.enter_context(https_proxy(directory)).url.replace("http://127.0.0.1", "https://localhost")
         options = [f"--config={directory}/config.py"]
-        serve(
-            worker, replica, options=options, urls={primary: url}, FORWARDING_TIMEOUT=3, READS=["/authors/", "/ping/"]
-        )
+        reads = ["/authors/", "/ping/"]
+        serve(worker, replica, options=options, urls={primary: url}, FORWARDING_TIMEOUT=TIMEOUT, READS=reads)
         threads = stack.enter_context(ThreadPoolExecutor(PAGES + len(names) + 1))
         replies = [threads.submit(replica.fetch, "GET", "/who/") for _ in range(PAGES)]
         replies += [threads.submit(add_author, replica, name) for name in names]

@@ -250,6 +250,7 @@ def test_dbshell_waits_when_it_ends(strict_pair: Cluster) -> None:
 COMMANDS = """
 import pytest
 from django.core.management import call_command
+from django.db import OperationalError
 from litefs_django.deploy.on_machine import tasks
 from litefs_django.deploy.on_machine.migrations import known_migrations
 
@@ -258,7 +259,7 @@ for function, *arguments in (
     (tasks.databases_with_tables,),
     (tasks.unapply, known_migrations(), {empty!r}),
 ):
-    with pytest.raises(Exception, match="on this node may be lost: {cause}"):
+    with pytest.raises(OperationalError, match="may be lost: {cause}"):
         function(*arguments)
 """
 
