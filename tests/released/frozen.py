@@ -202,7 +202,7 @@ def open_signed_urls(node: Node, facts: Facts) -> dict[str, str]:
     urls = [*facts.signed_in_database, *facts.signed_in_directory]
     code = _OPEN_SIGNED_URLS.format(in_database=list(facts.signed_in_database.values()), urls=urls)
     # With the middleware, a replica would forward the requests to a server that lacks these settings.
-    with changed_settings(node, MIDDLEWARE=[], **as_deployed(SHARED_STORAGE)):
+    with changed_settings(node, MIDDLEWARE=[], MEDIA_ROOT=str(node.media), **as_deployed(SHARED_STORAGE)):
         return dict(json.loads(shell(node, code)))
 
 

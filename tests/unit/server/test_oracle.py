@@ -69,7 +69,11 @@ def test_same_responses(interface: str, traffic: Callable[[], list[Request]]) ->
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize(("kind", "seconds"), [("service", 26), ("streams", 26), ("upgrades", 27)])
-def test_traffic_that_waits(kind: str, seconds: float) -> None:
-    """It takes no longer beside other tests, so it can be close to the limit."""
-    compare_side_by_side(generate(kind, seed=5, seconds=seconds), *INTERFACES)
+@pytest.mark.alone
+def test_traffic_that_waits() -> None:
+    """It is close to the limit, but needs little processor time. So all kinds run at once."""
+    kinds = {"service": 26, "streams": 26, "upgrades": 27}
+    with ThreadPoolExecutor(len(kinds)) as pool:
+        traffic = [generate(kind, seed=5, seconds=seconds) for kind, seconds in kinds.items()]
+        for comparison in [pool.submit(compare_side_by_side, requests, *INTERFACES) for requests in traffic]:
+            comparison.result()
