@@ -7,7 +7,7 @@ from tests.support.machine import ROOT, wait_until
 from tests.support.requirements import require_program
 from tests.system.deploy.guestbook import ALL, METRICS_TOKEN, page, primary
 from tests.system.deploy.machines import COMPUTER, Machines, address, run
-from tests.system.deploy.project import DOMAIN, SETTINGS, Project, request, visitors
+from tests.system.deploy.project import DOMAIN, SETTINGS, Project, request
 
 # The first connects to port 443 without a name in the handshake, the second to port 80.
 ENCRYPTING = 101
@@ -55,16 +55,16 @@ def scraped(machines: Machines, metric: str) -> dict[int, str]:
     return {int(it["metric"]["instance"].split(":")[0][-1]): it["value"][1] for it in json.loads(output or "[]")}
 
 
-def trust_the_balancer(project: Project, machines: Machines) -> None:
+def list_the_proxies(project: Project, machines: Machines) -> None:
+    """The site does not trust them until the next deploy."""
     assert page(machines, ENCRYPTING)["client"] == address(ENCRYPTING)
     machines.set_hosts({DOMAIN: [PLAIN]})
     assert f"https://{DOMAIN}/ redirects in a loop" in project.deploy("status", code=1)
 
     project.append(SETTINGS, 'LITEFS_DEPLOY["TRUSTED_PROXIES"] = ["10.0.0.101", "10.0.0.102/31"]')
-    project.add_column("stars")
-    with visitors(machines, ENCRYPTING, ENCRYPTING) as visits:
-        project.deploy_healthy()
-    assert visits.failures == []
+
+
+def check_the_visitors_address(project: Project, machines: Machines) -> None:
     for number in (1, *[ENCRYPTING, PLAIN] * 3):  # each request has a forged X-Forwarded-For
         assert page(machines, number)["client"] == COMPUTER
         assert json.loads(request(machines, number, text="forwarded")[1])["client"] == COMPUTER

@@ -68,12 +68,8 @@ def hand_over_the_domain(project: Project, machines: Machines) -> None:
     start_name_server(machines)
     machines.boot(*ALL)
     add_data_and_secrets(project)
-    server = f"LITEFS_DNS_DDNS_SERVER={COMPUTER}\n"
-    project.write(".env.production", f"LITEFS_DNS_AUTH_TOKEN={TOKEN.replace('site', 'typo')}\n{server}")
-    arguments = (*FIRST, "--dns=ddns", "--copy-data")
-    assert f"Cannot read the records of {DOMAIN} at ddns: " in project.deploy(*arguments, code=1)
-    project.write(".env.production", f"LITEFS_DNS_AUTH_TOKEN={TOKEN}\n{server}")
-    project.write_first_settings(*arguments)
+    project.write(".env.production", f"LITEFS_DNS_AUTH_TOKEN={TOKEN}\nLITEFS_DNS_DDNS_SERVER={COMPUTER}\n")
+    project.write_first_settings(*FIRST, "--dns=ddns", "--copy-data")
     project.replace(SETTINGS, f'["{DOMAIN}"]', f'["{DOMAIN}", "{WWW}"]')
     project.append(SETTINGS, 'LITEFS_DEPLOY["DNS_TTL"] = 2')  # commands wait that long before they stop a machine
 

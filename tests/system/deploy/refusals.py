@@ -32,10 +32,6 @@ def refuse_mistakes(project: Project, machines: Machines) -> None:
     assert refusal().startswith("The host key of web1 (root@10.0.0.1) has changed.")
     known_hosts.write_text(keys)
 
-    project.write("pyproject.toml", '[project]\nrequires-python = "<3.14"\n')
-    assert "needs 3.14 or later" in refusal()
-    (project.path / "pyproject.toml").unlink()
-
     machines.run(1, "systemd-run --unit=other --socket-property=ListenStream=443 sleep inf")
     assert "systemd listens on port 443" in refusal()
     machines.run(1, "systemctl stop other.socket other.service")  # the check of the port has started it

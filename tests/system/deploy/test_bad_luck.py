@@ -8,7 +8,6 @@ from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from pathlib import Path
 
 import pytest
 
@@ -29,7 +28,6 @@ from tests.system.deploy.guestbook import (
     primary,
     releases,
     texts,
-    undisturbed,
     wait_for_problems,
     wait_until_it_serves,
     wait_until_unlocked,
@@ -73,20 +71,20 @@ def test_bad_luck(project: Project) -> None:
     tell(
         project,
         interrupt_the_first_deploy,
-        balancer.trust_the_balancer,
+        balancer.list_the_proxies,
         deploy_new_code,
-        fail_a_scheduled_command,
+        balancer.check_the_visitors_address,
         fail_on_one_machine,
         report_the_failures,
         balancer.lose_a_replica,
         miss_a_deploy,
         hang_litefs,
-        kill_a_deploy,
-        lose_a_certificate,
         change_a_secret_beside_readers,
+        lose_a_certificate,
         lose_all_power_beside_readers,
         resync_the_primary,
         interrupt_a_change_of_the_cluster_secret,
+        kill_a_deploy,
         lose_the_primary_between_two_migrations,
         remove_two_machines,
     )
@@ -106,6 +104,8 @@ def interrupt_the_first_deploy(project: Project, machines: Machines) -> None:
     project.append("mysite/settings.py", 'LITEFS["READS"] = ["/report/"]')
     write = "if 'LITEFS_TRIAL' in os.environ: Entry.objects.filter(pk=1).update(text='local')"
     project.replace(URLS, "    last =", f"    {write}\n    last =")
+    project.write_first_settings(*FIRST, "--balancer")
+    project.append(SETTINGS, f'LITEFS_DEPLOY["SCHEDULE"] = {SCHEDULE!r}')
     with project.start("litefs_deploy", *FIRST, "--balancer", "--copy-data") as process:
         output = ""
         while not output.endswith("Migrating, and"):
@@ -118,15 +118,26 @@ def interrupt_the_first_deploy(project: Project, machines: Machines) -> None:
     assert texts(machines, balancer.ENCRYPTING) == ["local"]
 
 
+def run_scheduled(machines: Machines, number: int) -> bool:
+    return machines.ssh(number, "cd /etc/systemd/system; systemctl start *-scheduled-*.service").returncode == 0
+
+
 def deploy_new_code(project: Project, machines: Machines) -> None:
-    """No node restarts, and the stylesheets of the last release remain."""
+    """No node restarts, and the stylesheets of the last release remain.
+
+    A scheduled command has failed. The site is not healthy then, but the deploy succeeds.
+    """
+    first = primary(machines)
+    assert not run_scheduled(machines, first)
     processes = [node_process(machines, number) for number in ALL]
     (project.path / "guestbook/static/first.css").rename(project.path / "guestbook/static/second.css")
-    project.append(SETTINGS, f'LITEFS_DEPLOY |= {{"PUBLIC_UPLOADS": True, "SCHEDULE": {SCHEDULE!r}}}')
+    project.append(SETTINGS, 'LITEFS_DEPLOY["PUBLIC_UPLOADS"] = True')
     project.append(SETTINGS, f"CACHES = {CACHES!r}")
     release = project.next_release()
-    with undisturbed(machines):
-        assert "2099-01-01 00:00 UTC" in project.deploy()
+    with visitors(machines, *ALL, balancer.ENCRYPTING) as visits:
+        assert "Fix (schedule-failed)" in project.deploy(code=1)
+    assert visits.failures == []
+    assert primary(machines) == first
     assert count_timers(machines, 2) == 1
     assert releases(machines) == {release}
     assert [request(machines, number, "/media/a.txt") for number in ALL] == [(200, "an upload")] * 3
@@ -136,18 +147,6 @@ def deploy_new_code(project: Project, machines: Machines) -> None:
     shell = ("manage", "shell", "--no-imports", "--interface=python")
     code = "import litefs_django as l, django.core.cache as c; print(l.is_primary(), c.cache.add('a', 1)); exit(7)"
     assert project.deploy(*shell, answers=code, code=7) == f"Site: {DOMAIN} ({SETTINGS})\nTrue True\n"
-
-
-def run_scheduled(machines: Machines, number: int) -> bool:
-    return machines.ssh(number, "cd /etc/systemd/system; systemctl start *-scheduled-*.service").returncode == 0
-
-
-def fail_a_scheduled_command(project: Project, machines: Machines) -> None:
-    """The site is not healthy then, but a deploy succeeds."""
-    assert not run_scheduled(machines, primary(machines))
-    release = project.next_release()
-    assert "Fix (schedule-failed)" in project.deploy(code=1)
-    assert releases(machines) == {release}
 
 
 def fail_on_one_machine(project: Project, machines: Machines) -> None:
@@ -198,7 +197,9 @@ def miss_a_deploy(project: Project, machines: Machines) -> None:
     (lost,) = set(ALL) - set(machines.running)
     project.append(project.add_column("views"), WRITE_IN_TRIAL)
     release = project.next_release()
-    assert f"Turn web{lost} on" in project.deploy("--noinput", code=1)
+    with visitors(machines, balancer.ENCRYPTING, balancer.ENCRYPTING) as visits:
+        assert f"Turn web{lost} on" in project.deploy("--noinput", code=1)
+    assert visits.failures == []
     assert releases(machines) == {release}
     assert as_site(machines, lost % 3 + 1, "ls media") == "a.txt\n", "the trial has changed a real file"
 
@@ -225,44 +226,6 @@ def hang_litefs(project: Project, machines: Machines) -> None:
     project.deploy_healthy("restart", f"web{number}")
 
 
-def kill_a_deploy(project: Project, machines: Machines) -> None:
-    """The deploy is killed while requests wait. Before that, it keeps a second one away."""
-    balancer.leave(project, machines)
-    project.add_column("likes")
-    release = project.next_release()
-    with visitors(machines, *ALL) as visits:
-        with project.start("litefs_deploy", "--noinput") as process:
-            next(line for line in process.stdout if line.startswith("Packing"))
-            process.send_signal(signal.SIGSTOP)
-            try:
-                assert "web1 is locked by " in project.deploy(code=1)
-                process.send_signal(signal.SIGCONT)
-                machines.wait_for(1, "test -e /run/litefs-deploy/hold-requests")
-            finally:
-                process.kill()
-        wait_until(lambda: request(machines, 1, text="after")[0] == 200, "the site continues by itself")
-        wait_until_unlocked(machines)
-        project.deploy()
-    assert visits.failures == []
-    assert releases(machines) == {release}
-
-
-def lose_a_certificate(project: Project, machines: Machines) -> None:
-    """The first order fails. The timer's service orders again, and another machine passes the challenge on."""
-    machines.run(3, "systemctl is-active litefs-certificates.timer; systemctl start litefs-certificates")
-    reject = "nft 'add table ip t; add chain ip t c { type filter hook output priority 0; tcp dport 14000 reject; }'"
-    # After a reload, Caddy would still have the certificate in memory.
-    machines.run(3, f"{reject}; rm -r /var/lib/caddy/.local/share/caddy/certificates; systemctl restart caddy")
-    wait_until(lambda: "connection refused" in project.deploy("status", code=1), "the status has the reason")
-    machines.set_hosts({DOMAIN: [1]})
-    machines.run(3, "nft delete table ip t; systemctl start litefs-certificates; test -s /etc/litefs-site/orders")
-    wait_until(lambda: request(machines, 3)[0] == 200, "it has a certificate")
-
-    machines.set_hosts({DOMAIN: ALL})
-    with dns.dropping(machines, 2, f"ip saddr {COMPUTER} tcp dport 443"):
-        assert f"port 443 of {address(2)}" in project.deploy("status", code=1)
-
-
 @contextmanager
 def readers(machines: Machines) -> Iterator[None]:
     """Let eight visitors on each machine request a page without a pause. Their reads overlap."""
@@ -284,18 +247,43 @@ def readers(machines: Machines) -> Iterator[None]:
 
 
 def change_a_secret_beside_readers(project: Project, machines: Machines) -> None:
-    """That restarts each node, so the primary changes."""
+    """That restarts each node, so the primary changes. The same deploy gives up the balancer."""
+    balancer.leave(project, machines)
     processes = {node_process(machines, number) for number in ALL}
     began = int(time.time())
     project.write(".env.production", f"API_KEY=second\n{alert_variables('second')}")
-    with readers(machines), visitors(machines, *ALL) as visits:
-        project.deploy()
+    first = primary(machines)
+    link = "readlink /srv/litefs-site/current"
+    old = machines.run(first, link).strip()
+    with visitors(machines, *ALL) as visits, ThreadPoolExecutor() as threads:
+        deploy = threads.submit(project.deploy)
+        # The readers use all processors, so they begin with the last switch, which the restarts follow.
+        while machines.run(first, f"sleep 1; {link}").strip() == old:
+            assert not deploy.done(), deploy.result()
+        with readers(machines):
+            deploy.result()
     assert visits.failures == []
     assert not processes & {node_process(machines, number) for number in ALL}
     assert page(machines, 1)["secret"] == "second"
     for number in ALL:
         assert NO_STANDBY not in machines.run(number, f"journalctl --since=@{began}")
     wait_until(lambda: received(machines, "beat/second"), "the heartbeat has its new URL")
+
+
+def lose_a_certificate(project: Project, machines: Machines) -> None:
+    """The first order fails. The timer's service orders again, and another machine passes the challenge on."""
+    machines.run(3, "systemctl is-active litefs-certificates.timer; systemctl start litefs-certificates")
+    reject = "nft 'add table ip t; add chain ip t c { type filter hook output priority 0; tcp dport 14000 reject; }'"
+    # After a reload, Caddy would still have the certificate in memory.
+    machines.run(3, f"{reject}; rm -r /var/lib/caddy/.local/share/caddy/certificates; systemctl restart caddy")
+    wait_until(lambda: "connection refused" in project.deploy("status", code=1), "the status has the reason")
+    machines.set_hosts({DOMAIN: [1]})
+    machines.run(3, "nft delete table ip t; systemctl start litefs-certificates; test -s /etc/litefs-site/orders")
+    wait_until(lambda: request(machines, 3)[0] == 200, "it has a certificate")
+
+    machines.set_hosts({DOMAIN: ALL})
+    with dns.dropping(machines, 2, f"ip saddr {COMPUTER} tcp dport 443"):
+        assert f"port 443 of {address(2)}" in project.deploy("status", code=1)
 
 
 def lose_all_power_beside_readers(project: Project, machines: Machines) -> None:
@@ -354,14 +342,33 @@ def interrupt_a_change_of_the_cluster_secret(project: Project, machines: Machine
     assert not is_accepted("/root/old.pem")
 
 
-def lose_the_primary_between_two_migrations(project: Project, machines: Machines) -> None:
-    """A rollback has unapplied one of two. The others hold their requests until the owner finishes it."""
-    running = project.release
+def kill_a_deploy(project: Project, machines: Machines) -> None:
+    """The deploy is killed while requests wait. Before that, it keeps a second one away."""
     first = project.add_column("votes")
     project.add_column("credit")
-    project.append(first, WAITING_OPERATION.replace("(wait,", "(lambda *_: None,"))
-    project.next_release()
-    project.deploy("--noinput")
+    project.append(first, WAITING_OPERATION.replace("(wait,", "(lambda *_: None,"))  # for the rollback in the next step
+    release = project.next_release()
+    with visitors(machines, *ALL) as visits:
+        with project.start("litefs_deploy", "--noinput") as process:
+            next(line for line in process.stdout if line.startswith("Packing"))
+            process.send_signal(signal.SIGSTOP)
+            try:
+                assert "web1 is locked by " in project.deploy(code=1)
+                process.send_signal(signal.SIGCONT)
+                machines.wait_for(1, "test -e /run/litefs-deploy/hold-requests")
+            finally:
+                process.kill()
+        wait_until(lambda: request(machines, 1, text="after")[0] == 200, "the site continues by itself")
+        wait_until_unlocked(machines)
+        project.deploy("--noinput")
+    assert visits.failures == []
+    assert releases(machines) == {release}
+
+
+def lose_the_primary_between_two_migrations(project: Project, machines: Machines) -> None:
+    """A rollback has unapplied one of two. The others hold their requests until the owner finishes it."""
+    running = project.release - 1
+    (first,) = project.path.glob("guestbook/migrations/*_votes.py")
     lost = primary(machines)
     others = [number for number in ALL if number != lost]
     with project.interrupted("rollback", "--accept-data-loss"):
@@ -374,7 +381,7 @@ def lose_the_primary_between_two_migrations(project: Project, machines: Machines
     assert "litefs_deploy rollback\n" in project.deploy("status", code=1)
     assert "interrupted rollback" in project.deploy("--noinput", code=1)
     output = project.deploy("rollback", *APPROVAL, code=1)  # a machine is down
-    assert f"Migrations to unapply: guestbook.{Path(first).stem}." in output
+    assert f"Migrations to unapply: guestbook.{first.stem}." in output
     assert re.search(f"as they were before are in \\S+ on web{lost}, or else", output)
     assert releases(machines) == {running}
     machines.boot(lost)

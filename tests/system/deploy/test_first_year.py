@@ -52,12 +52,14 @@ def test_first_year(project: Project) -> None:
         get_the_data,
         read_the_log,
         stop_and_restart_the_primary,
-        update_the_machines,
+        update_the_primary,
         add_and_remove_a_machine,
         undo_a_migration,
-        return_to_a_daily_copy,
+        wait_for_the_daily_copies,
         dns.replace_a_machine,
         lose_the_majority,
+        return_to_a_daily_copy,
+        turn_the_lost_machines_on,
     )
 
 
@@ -107,16 +109,16 @@ def stop_and_restart_the_primary(project: Project, machines: Machines) -> None:
         project.deploy_healthy("restart", f"web{number}")
 
 
-def update_the_machines(project: Project, machines: Machines) -> None:
+def update_the_primary(project: Project, machines: Machines) -> None:
+    """Only it has an update. The model of the machines shows the order of several."""
     dns.wait_for_records(machines, *ALL)
-    for number in ALL:
-        machines.run(number, OFFER_UPDATE)
-    boots = [machines.run(number, "cat /proc/sys/kernel/random/boot_id") for number in ALL]
+    number = primary(machines)
+    machines.run(number, OFFER_UPDATE)
+    boot = machines.run(number, "cat /proc/sys/kernel/random/boot_id")
     with unnoticed(machines):
         project.deploy_healthy("upgrade-os")
-    for number in ALL:
-        assert machines.run(number, "cat /proc/sys/kernel/random/boot_id") not in boots
-        assert machines.run(number, "dpkg-query --show p").split() == ["p", "2"]
+    assert machines.run(number, "cat /proc/sys/kernel/random/boot_id") != boot
+    assert machines.run(number, "dpkg-query --show p").split() == ["p", "2"]
 
 
 def add_and_remove_a_machine(project: Project, machines: Machines) -> None:
@@ -158,26 +160,14 @@ def undo_a_migration(project: Project, machines: Machines) -> None:
     assert texts(machines) == saved
 
 
-def return_to_a_daily_copy(project: Project, machines: Machines) -> None:
+def wait_for_the_daily_copies(project: Project, machines: Machines) -> None:
     for number in ALL:
         machines.wait_for(number, f"sleep 1; ls {COPIES} | grep -q daily")
         assert machines.run(number, f"find {COPIES} -perm /077 -not -name .lock") == ""
-    (daily,) = re.findall(r"\S*daily\S*", machines.run(1 + primary(machines) % 3, f"ls {COPIES}"))
-    assert daily in project.deploy("restore").split()
-    saved = texts(machines)
-    as_site(machines, 1, "rm media/a.txt")
-    output = project.deploy_healthy("restore", daily, *APPROVAL)
-    assert "before the migration" not in texts(machines)
-    assert as_site(machines, 3, "cat media/a.txt") == "an upload"
-
-    (undo,) = re.findall(r"To undo .* restore (\S+)", output)
-    project.deploy_healthy("restore", undo, *APPROVAL)
-    assert texts(machines) == saved
-    assert as_site(machines, 2, "ls media") == ""
 
 
 def lose_the_majority(project: Project, machines: Machines) -> None:
-    """The owner first gets the data, as docs/howto/leave.md has it. In the end, the lost machines return."""
+    """The owner first gets the data, as docs/howto/leave.md has it."""
     (deployed,) = releases(machines)
     saved = texts(machines, 1)
     as_site(machines, 1, "printf last > media/last.txt")
@@ -197,5 +187,23 @@ def lose_the_majority(project: Project, machines: Machines) -> None:
     assert request(machines, 1, text="alone")[0] == 200
     assert texts(machines, 1) == [*saved, "alone"]
     assert "--bootstrap" not in machines.run(1, "ps -eww -o args")
+
+
+def return_to_a_daily_copy(project: Project, machines: Machines) -> None:
+    (daily,) = re.findall(r"\S*daily\S*", machines.run(1, f"ls {COPIES}"))
+    assert daily in project.deploy("restore").split()
+    saved = texts(machines, 1)
+    as_site(machines, 1, "rm media/a.txt")
+    output = project.deploy_healthy("restore", daily, *APPROVAL)
+    assert "alone" not in texts(machines, 1)
+    assert as_site(machines, 1, "cat media/*") == "an upload"
+
+    (undo,) = re.findall(r"To undo .* restore (\S+)", output)
+    project.deploy_healthy("restore", undo, *APPROVAL)
+    assert texts(machines, 1) == saved
+    assert as_site(machines, 1, "ls media") == "last.txt\n"
+
+
+def turn_the_lost_machines_on(project: Project, machines: Machines) -> None:
     machines.boot(2, 5)
     assert request(machines, 1, text="still alone")[0] == 200

@@ -5,6 +5,7 @@ import shutil
 
 import pytest
 
+from tests.support.caddy import CADDY_VERSION
 from tests.support.machine import wait_until
 from tests.system.deploy import refusals, updates
 from tests.system.deploy.guestbook import (
@@ -119,10 +120,8 @@ def test_one_machine(project: Project) -> None:
         let_a_task_finish_before_a_migration,
         let_a_task_finish_before_new_code,
         restore_to_before_the_migration,
-        run_a_migration_that_writes_a_file,
         write_into_the_release,
         update_the_requirements,
-        updates.replace_an_earlier_caddy,
         updates.let_the_machine_update_itself,
         updates.reboot_for_the_updates,
         repair_a_node_without_a_firewall,
@@ -243,24 +242,24 @@ def restore_to_before_the_migration(project: Project, machines: Machines) -> Non
     assert request(machines, 1, text="refers to the first topic")[0] == 200
 
 
-def run_a_migration_that_writes_a_file(project: Project, machines: Machines) -> None:
-    """It is not tried, and runs once."""
-    project.append(project.add_column("likes", is_nullable=True), WRITING_OPERATION)
-    runs = "/var/lib/litefs-site/directories/data/runs"
-    assert runs in project.deploy_healthy("--noinput")
-    assert machines.run(1, f"cat {runs}").split() == ["C", "Python"]
-
-
 def installed_addons(machines: Machines) -> list[str]:
     return machines.run(1, "cd /srv/litefs-site/current/venv/lib/*/site-packages; ls -d addon*").split()
 
 
 def write_into_the_release(project: Project, machines: Machines) -> None:
-    """It is read-only. This release also has a further package, and a worker that does not exist."""
+    """It is read-only. This release also has a further package, and a worker that does not exist.
+
+    Its migration writes a file. So it is not tried, and runs once.
+    """
+    project.append(project.add_column("likes", is_nullable=True), WRITING_OPERATION)
     wheel(machines.wheels, "addon_b", 1)
     project.append("requirements.txt", "addon-b")
     project.append(SETTINGS, """LITEFS_DEPLOY["WORKERS"] += ["sh -c 'touch worker; exec sleep 1d'", "not-installed"]""")
-    assert re.findall(r"Fix \((\S+)\)", project.deploy(code=1)) == ["worker-exits"]
+    output = project.deploy("--noinput", code=1)
+    assert re.findall(r"Fix \((\S+)\)", output) == ["worker-exits"]
+    runs = "/var/lib/litefs-site/directories/data/runs"
+    assert runs in output
+    assert machines.run(1, f"cat {runs}").split() == ["C", "Python"]
     assert installed_addons(machines) == ["addon-1.dist-info", "addon_b-1.dist-info"]
 
     assert request(machines, 1, "/write/data/2028/2.txt")[0] == 200
@@ -277,10 +276,13 @@ def write_into_the_release(project: Project, machines: Machines) -> None:
 
 
 def update_the_requirements(project: Project, machines: Machines) -> None:
-    """The settings have the line that the log has advised."""
+    """The settings have the line that the log has advised. The deploy also replaces an earlier Caddy."""
     # A run that is due during one of the next steps' reboots and stops would be lost, and rightly be reported.
     project.append(SETTINGS, 'LITEFS_DEPLOY["SCHEDULE"] = {}')
-    project.deploy_healthy("--update-requirements")
+    updates.offer_an_untested_caddy(machines)
+    updates.install_earlier_caddy(machines)
+    assert "Updating Caddy on web1" in project.deploy_healthy("--update-requirements")
+    assert machines.run(1, updates.INSTALLED_CADDY) == CADDY_VERSION
     assert installed_addons(machines) == ["addon-2.dist-info", "addon_b-1.dist-info"]
     assert request(machines, 1, "/write/scans/2.txt")[0] == 200
 
@@ -312,6 +314,8 @@ def rebuild_with_a_witness(project: Project, machines: Machines) -> None:
     machines.later_system = None  # it has Caddy, which a witness must not get
     machines.boot(4)
     move_the_backup(machines, 2, 3)
+    machines.run(2, "cp --archive /backup/. /shared")  # where each primary can continue it
+    project.append(".env.production", alert_variables("old"))
     new = '"root@10.0.0.2", "web2": "root@10.0.0.3", "witness": "root@10.0.0.4",'
     project.replace(SETTINGS, '"admin@10.0.0.1",', new)
     project.replace(SETTINGS, '"WITNESSES": []', '"WITNESSES": ["witness"]')
@@ -324,7 +328,7 @@ def rebuild_with_a_witness(project: Project, machines: Machines) -> None:
     assert f"litefs_deploy {DOMAIN} root@10.0.0.2 root@10.0.0.3 --witness=root@10.0.0.4\n" in output
     assert request(machines, 2)[0] == 0
 
-    project.replace(SETTINGS, "///typo", "///backup")
+    project.replace(SETTINGS, "///typo", "///shared")
     project.deploy("--copy-data", "--replace-secrets", "--noinput")
     assert texts(machines, 2) == texts(machines, 3) == [*saved, "kept"]
     assert as_site(machines, 3, "ls exports").split() == ["scheduled"]
@@ -332,10 +336,9 @@ def rebuild_with_a_witness(project: Project, machines: Machines) -> None:
 
 
 def hear_from_the_witness(project: Project, machines: Machines) -> None:
+    """The alerts get another URL. That restarts each node, and needs no other packages."""
     witness = node_process(machines, 4)
-    project.append(".env.production", alert_variables("new"))
-    # Each machine has its own copy of the directory, so the next primary could not continue the backup.
-    project.replace(SETTINGS, 'LITEFS["BACKUP"]', '# LITEFS["BACKUP"]')
+    project.replace(".env.production", alert_variables("old"), alert_variables("new"))
     with visitors(machines, 2, 3) as visits:
         project.deploy()
     assert visits.failures == []

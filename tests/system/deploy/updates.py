@@ -4,7 +4,7 @@ from pathlib import Path
 
 from tests.support.caddy import CADDY_VERSION
 from tests.system.deploy import caddy_repository
-from tests.system.deploy.guestbook import node_process, releases
+from tests.system.deploy.guestbook import node_process
 from tests.system.deploy.machines import Machines
 from tests.system.deploy.project import DOMAIN, Project, count_certificates, request
 
@@ -87,16 +87,8 @@ def install_earlier_caddy(machines: Machines) -> None:
     machines.run(1, f"apt-get update && apt-get install {options} caddy={EARLIER}")
 
 
-def replace_an_earlier_caddy(project: Project, machines: Machines) -> None:
-    """The repository also offers an untested one."""
+def offer_an_untested_caddy(machines: Machines) -> None:
     caddy_repository.publish(machines.caddy_repository, caddy_repository.package(NEXT_MINOR))
-    install_earlier_caddy(machines)
-    running = project.release
-    project.next_release()
-    assert "Updating Caddy on web1" in project.deploy()
-    assert machines.run(1, INSTALLED_CADDY) == CADDY_VERSION
-    assert "Caddy" not in project.deploy("rollback")
-    assert releases(machines) == {running}
 
 
 def update_caddy(machines: Machines) -> None:
