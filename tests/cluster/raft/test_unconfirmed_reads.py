@@ -251,6 +251,7 @@ COMMANDS = """
 import pytest
 from django.core.management import call_command
 from django.db import OperationalError
+from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.on_machine import tasks
 from litefs_django.deploy.on_machine.migrations import known_migrations
 
@@ -259,7 +260,7 @@ for function, *arguments in (
     (tasks.databases_with_tables,),
     (tasks.unapply, known_migrations(), {empty!r}),
 ):
-    with pytest.raises(OperationalError, match="may be lost: {cause}"):
+    with pytest.raises((OperationalError, DeployError), match="may be lost: {cause}"):
         function(*arguments)
 """
 
