@@ -17,6 +17,9 @@ from tests.support.variants import exhaustive, slow
 from tests.support.visitor import Outcome, Visitor
 
 OLDEST, *BETWEEN, NEWEST = frozen.WITH_RAFT
+# What only nodes read is the same in another format: 4 has the files of 5, 6 those of 5 and 7, and 9 and 10 those of
+# 8 and 11. tests/unit/test_frozen_data.py checks the data of each format.
+DISTINCT = [archive for archive in BETWEEN if archive.format not in (4, 6, 9, 10)]
 
 
 def thaw(make_cluster: MakeCluster, archive: Archive, directory: Path, **options: Any) -> tuple[Cluster, Facts]:
@@ -75,7 +78,7 @@ def restored_tables(node: Node, *options: str) -> Tables:
     return frozen.tables(copy)
 
 
-@pytest.mark.parametrize("archive", [slow(OLDEST), *map(exhaustive, BETWEEN), slow(NEWEST)], ids=str)
+@pytest.mark.parametrize("archive", [slow(OLDEST), *map(exhaustive, DISTINCT), slow(NEWEST)], ids=str)
 def test_all_data_opens(make_cluster: MakeCluster, tmp_path: Path, archive: Archive) -> None:
     cluster, facts = thaw(make_cluster, archive, tmp_path)
     if archive.has_spool:

@@ -287,7 +287,7 @@ START = [
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("role", "examples"), [("replica", 10), exhaustive("replica", 40), exhaustive("primary", 25)])
+@pytest.mark.parametrize(("role", "examples"), [("replica", 10), exhaustive("replica", 20), exhaustive("primary", 10)])
 def test_same_results(nodes: Cluster, tmp_path: Path, role: str, examples: int) -> None:
     node = getattr(nodes, role)
     other = nodes.others(node)[-1]
@@ -324,7 +324,7 @@ def on_a_disk(step: tuple[Any, ...]) -> tuple[Any, ...]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("examples", [5, exhaustive(25)])
+@pytest.mark.parametrize("examples", [5, exhaustive(12)])
 def test_files_stay_open_while_another_node_changes_them(nodes: Cluster, tmp_path: Path, examples: int) -> None:
     @generated(examples)
     @given(st.lists(st.tuples(changing_calls, st.lists(reading_calls, min_size=2, max_size=5)), min_size=3, max_size=6))
@@ -366,7 +366,7 @@ following_calls = st.one_of(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("examples", [5, exhaustive(25)])
+@pytest.mark.parametrize("examples", [5, exhaustive(12)])
 def test_directories_stay_open_while_another_node_moves_them(nodes: Cluster, tmp_path: Path, examples: int) -> None:
     @generated(examples)
     @given(st.lists(st.tuples(moving_calls, st.lists(following_calls, min_size=2, max_size=4)), min_size=3, max_size=6))

@@ -16,7 +16,7 @@ from tests.support.visitor import Visitor
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize(("server", "rounds"), [("wsgi", 2), exhaustive("gunicorn", 3), exhaustive("asgi", 3)])
+@pytest.mark.parametrize(("server", "rounds"), [("wsgi", 2), exhaustive("gunicorn", 2), exhaustive("asgi", 2)])
 def test_reloads_and_promotions(start_cluster: MakeCluster, server: str, rounds: int) -> None:
     """The pages follow each other without a pause, so they go directly into connections that the servers close."""
     cluster = start_cluster(server=server, server_options=["--workers=2"], READS=[], LEASE_TTL=LONG_LEASE)

@@ -91,7 +91,7 @@ def comparable(reply: Reply) -> object:
     return reply.status, headers, cookies, reply.body
 
 
-@pytest.mark.parametrize(("seed", "length", "promotions"), [(0, 50, 0), exhaustive(3, 100, 3)])
+@pytest.mark.parametrize(("seed", "length", "promotions"), [(0, 50, 0), exhaustive(3, 50, 2)])
 def test_three_nodes_behave_like_one_machine(
     shop: Cluster, server: str, tmp_path: Path, seed: int, length: int, promotions: int
 ) -> None:

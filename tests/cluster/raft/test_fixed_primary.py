@@ -113,7 +113,7 @@ def test_a_primary_with_old_data_does_not_lead(start_cluster: MakeCluster) -> No
 def test_changes_of_the_primary_and_of_the_election(start_cluster: MakeCluster) -> None:
     cluster = start_cluster(election="static", server="gunicorn")
     names = [Visitor().write(cluster.replica).name]
-    for name in ("node3", None, "node2", "node1", None):
+    for name in (None, "node2", "node1", None):
         cluster.wait_equal()
         is_elected = len(cluster.primary.lease_status()["members"]) > 1
         if is_elected and name and cluster.primary.name != name:

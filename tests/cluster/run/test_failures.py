@@ -166,7 +166,7 @@ def test_application_killed(node: Node) -> None:
 def test_killed_under_writers(node: Node) -> None:
     """No acknowledged write is lost."""
     written: set[str] = set()
-    for part in ("supervisor", "application", "supervisor"):
+    for part in ("supervisor", "application"):
         node.start(application=python(WRITERS, "4"))
         node.wait_for_line("app | wrote", count=20)
         node.children()

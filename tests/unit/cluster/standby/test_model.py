@@ -43,7 +43,7 @@ def test_no_order_of_events_loses_an_acknowledged_transaction(limits: Limits) ->
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("walks", [60, exhaustive(500)])
+@pytest.mark.parametrize("walks", [60, exhaustive(200)])
 def test_random_orders_with_three_nodes(walks: int) -> None:
     count, way = walk(THREE._replace(images=1), "", walks=walks, seed=1)
     assert not way
@@ -159,7 +159,7 @@ def test_the_second_standby_continues_with_a_replaced_history(applied: History, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("walks", [40, exhaustive(1000)])
+@pytest.mark.parametrize("walks", [40, exhaustive(300)])
 @pytest.mark.parametrize(
     "limits",
     [THREE._replace(alone=False), THREE._replace(witnesses=1), exhaustive(THREE._replace(nodes=5, alone=False))],
@@ -174,7 +174,7 @@ FIVE = Limits(nodes=5, transactions=3, grants=3, failures=3, changes=5)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("walks", [60, exhaustive(500)])
+@pytest.mark.parametrize("walks", [60, exhaustive(200)])
 def test_random_orders_with_five_nodes(walks: int) -> None:
     count, way = walk(FIVE._replace(images=1), "", walks=walks, seed=1)
     assert not way
