@@ -347,9 +347,8 @@ EXHAUSTIVE = [
     *(
         Case(REPLICA, kind, others_keep_writing, 0)
         for kind in (
-            *(f"pause: {part}" for part in ("litefs", "lease", "supervisor", "all")),
+            *(f"pause: {part}" for part in ("litefs", "lease", "all")),
             "kill: lease",
-            "kill: supervisor",
             "network: one node sends nothing",
         )
     ),

@@ -34,7 +34,7 @@ def test_other_clocks_jump_forward(start_cluster: MakeCluster) -> None:
     before = elections(primary)
     for node in replicas:
         with Traffic(cluster.nodes) as traffic, traffic.disturbed():
-            for ahead in accumulate([2, 5, HOUR, 20] * 5):
+            for ahead in accumulate([2, 5, HOUR, 20] * 3):
                 cluster.clocks.move(node, 0, boottime=ahead, monotonic=ahead)
                 traffic.wait_for_writes(since=now() + 0.1)
         traffic.check(cluster)

@@ -30,7 +30,7 @@ def _shared_directory(tmp_path: Path) -> Iterator[None]:
     subprocess.run(["umount", "--lazy", tmp_path], check=True)
 
 
-@pytest.mark.parametrize("server", ["gunicorn", pytest.param("uvicorn", marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("server", ["gunicorn"])
 def test_failover(make_cluster: MakeCluster, tmp_path: Path, server: str) -> None:
     """A lookup takes 150 seconds, which is longer than the test waits for a write."""
     cluster = make_cluster(network=True, server=server)

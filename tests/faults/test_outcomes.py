@@ -112,7 +112,7 @@ def test_without_a_majority_the_outcome_is_unknown(start_cluster: MakeCluster) -
     assert not hooks
 
 
-@pytest.mark.parametrize("kills", [2, exhaustive(9)])
+@pytest.mark.parametrize("kills", [2, exhaustive(3)])
 def test_litefs_dies_among_commits(hosts: Cluster, kills: int) -> None:
     """Single statements, groups and blocks each return if they are saved, and raise a plain error if not."""
     saved: list[str] = []

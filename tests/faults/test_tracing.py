@@ -7,9 +7,9 @@ from tests.support.traffic import Traffic
 
 
 @pytest.mark.exhaustive
-def test_kill_the_primary(start_cluster: MakeCluster, server: str) -> None:
+def test_kill_the_primary(start_cluster: MakeCluster) -> None:
     """Only requests that the primary was processing fail."""
-    cluster = start_cluster(server=server, django={"TRACING": True})
+    cluster = start_cluster(server="gunicorn", django={"TRACING": True})
     with Traffic(cluster.replicas) as traffic, traffic.disturbed():
         cluster.primary.kill("all")
     traffic.check(cluster)

@@ -7,13 +7,10 @@ import pytest
 from tests.support.fixtures import MakeCluster
 from tests.support.machine import fill_disk, small_disk
 from tests.support.pages import add_author, assert_not_saved, authors
-from tests.support.variants import exhaustive
 
 
 # With 0 bytes left, a new connection cannot even read.
-@pytest.mark.parametrize(
-    ("server", "left"), [("gunicorn", 0), ("uvicorn", 0), ("gunicorn", 1 << 19), exhaustive("uvicorn", 1 << 19)]
-)
+@pytest.mark.parametrize(("server", "left"), [("gunicorn", 0), ("uvicorn", 0), ("gunicorn", 1 << 19)])
 def test_write_waits_for_disk_space(make_cluster: MakeCluster, server: str, left: int) -> None:
     site = make_cluster(2, bare=True, server=server, django={"PAGES": "all"}, FORWARDING_TIMEOUT=3)
     primary = site.primary

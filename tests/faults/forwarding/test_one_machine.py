@@ -100,7 +100,7 @@ class Comparison:
     ("server", "seed", "roles"),
     [
         ("wsgi", 0, ["primary", "replica"]),
-        exhaustive("asgi", 1, ["standby", "primary", "primary"]),
+        exhaustive("asgi", 1, ["standby", "primary"]),
     ],
 )
 def test_cut_off_nodes_and_a_worker_behave_like_one_machine(

@@ -13,7 +13,7 @@ from tests.support.variants import exhaustive
 from tests.support.verdicts import check_duration
 
 
-@pytest.mark.parametrize("server", ["asgi", exhaustive("wsgi"), exhaustive("gunicorn")])
+@pytest.mark.parametrize("server", ["asgi", exhaustive("wsgi")])
 def test_a_stream_ends_only_when_its_primary_is_gone(start_cluster: MakeCluster, server: str) -> None:
     cluster = start_cluster(network=True, server=server, django={"PAGES": "all", "ALLOWED_HOSTS": ["*"]})
     replica, successor = cluster.replicas

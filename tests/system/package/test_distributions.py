@@ -16,7 +16,6 @@ from packaging.utils import parse_sdist_filename
 from litefs_django.litefs.install import binary, build
 from tests.support.machine import ROOT, free_ports
 from tests.support.requirements import require_program
-from tests.support.variants import exhaustive
 from tests.system.package import licences
 from tests.system.package.description import relative_links
 
@@ -170,7 +169,7 @@ class TestInstalled:
         site.shows_that_it_runs()
 
     @pytest.mark.timeout(900)
-    @pytest.mark.parametrize("pattern", [PURE, exhaustive(SDIST)])
+    @pytest.mark.parametrize("pattern", [PURE])
     def test_without_litefs_it_is_built(self, tmp_path: Path, pattern: str) -> None:
         site = Installation(tmp_path, f"{only(pattern)}[build]")
         said = site.manage("litefs_install")

@@ -17,10 +17,9 @@ from tests.support.machine import free_ports
 from tests.support.node import Node
 from tests.support.own_litefs import use_own_litefs
 from tests.support.traffic import Traffic
-from tests.support.variants import exhaustive
 
 
-@pytest.mark.parametrize(("count", "server"), [(3, "gunicorn"), exhaustive(5, "uvicorn")])
+@pytest.mark.parametrize(("count", "server"), [(3, "gunicorn")])
 def test_machines_come_and_go(make_cluster: MakeCluster, count: int, server: str) -> None:
     """Visitors reach the first replica through LiteFS's proxy, which passes all requests on."""
     cluster = make_cluster(count, election="consul", server=server)

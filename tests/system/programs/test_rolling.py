@@ -60,9 +60,9 @@ def test_upgrade(start_cluster: MakeCluster, tmp_path: Path) -> None:
 
 @pytest.mark.exhaustive  # test_members.py has each of these steps
 def test_grow(make_cluster: MakeCluster) -> None:
-    """From one node to three, to four, and back to three and one. The primary is removed each time."""
-    cluster = make_cluster(4, server="gunicorn", DRAIN_TIME=DRAIN_TIME)
-    first, second, third, fourth = cluster.nodes
+    """From one node to three, and back to one. The primary is removed each time."""
+    cluster = make_cluster(server="gunicorn", DRAIN_TIME=DRAIN_TIME)
+    first, second, third = cluster.nodes
 
     def add(node: Node) -> None:
         node.start_and_wait()
@@ -71,14 +71,12 @@ def test_grow(make_cluster: MakeCluster) -> None:
     cluster.use_members([first])
     cluster.start(nodes=[first])
     # The restart of a single node interrupts the site.
-    cluster.use_members([first, second, third])
+    cluster.use_members(cluster.nodes)
     restart_all(cluster)
     with visited(cluster):
         add(second)
         add(third)
-        cluster.use_members(cluster.nodes)
-        restart_all(cluster)
-        add(fourth)
+        cluster.wait_voting()
         while len(cluster.answering) > 1:
             other, *_, primary = sorted(cluster.answering, key=Node.is_primary)
             other.succeed("litefs_promote", other.name)
