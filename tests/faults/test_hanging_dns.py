@@ -30,10 +30,9 @@ def _shared_directory(tmp_path: Path) -> Iterator[None]:
     subprocess.run(["umount", "--lazy", tmp_path], check=True)
 
 
-@pytest.mark.parametrize("server", ["gunicorn"])
-def test_failover(make_cluster: MakeCluster, tmp_path: Path, server: str) -> None:
+def test_failover(make_cluster: MakeCluster, tmp_path: Path) -> None:
     """A lookup takes 150 seconds, which is longer than the test waits for a write."""
-    cluster = make_cluster(network=True, server=server)
+    cluster = make_cluster(network=True, server="gunicorn")
     resolver = cluster.nodes[0]
     (tmp_path / "resolv.conf").write_text(f"nameserver {resolver.address}\noptions timeout:30 attempts:5\n")
     (tmp_path / "hosts").write_text("".join(f"{node.address} {node.name}\n" for node in cluster.nodes))

@@ -169,9 +169,8 @@ class TestInstalled:
         site.shows_that_it_runs()
 
     @pytest.mark.timeout(900)
-    @pytest.mark.parametrize("pattern", [PURE])
-    def test_without_litefs_it_is_built(self, tmp_path: Path, pattern: str) -> None:
-        site = Installation(tmp_path, f"{only(pattern)}[build]")
+    def test_without_litefs_it_is_built(self, tmp_path: Path) -> None:
+        site = Installation(tmp_path, f"{only(PURE)}[build]")
         said = site.manage("litefs_install")
         assert f"LiteFS {binary.VERSION}: {tmp_path}/venv/bin/litefs-{binary.VERSION}\n" in said
         site.shows_that_it_runs()

@@ -19,10 +19,9 @@ from tests.support.own_litefs import use_own_litefs
 from tests.support.traffic import Traffic
 
 
-@pytest.mark.parametrize(("count", "server"), [(3, "gunicorn")])
-def test_machines_come_and_go(make_cluster: MakeCluster, count: int, server: str) -> None:
+def test_machines_come_and_go(make_cluster: MakeCluster) -> None:
     """Visitors reach the first replica through LiteFS's proxy, which passes all requests on."""
-    cluster = make_cluster(count, election="consul", server=server)
+    cluster = make_cluster(election="consul", server="gunicorn")
     first, second, *later = use_own_litefs(cluster)
     proxy = Endpoint()
     proxy.name, (proxy.port,) = second.name, free_ports(1)
