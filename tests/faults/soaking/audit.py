@@ -11,7 +11,7 @@ from tests.faults.soaking.files import FileOwner
 from tests.faults.soaking.judges import Content, content_of, find_different, find_lost
 from tests.faults.soaking.ledgers import TENANTS, Ledgers
 from tests.support.backups import backup_status
-from tests.support.node import Node
+from tests.support.node import DATABASE, Node
 from tests.support.project.ledger import WrongData
 
 _UNPACK = """
@@ -53,7 +53,8 @@ def _check_progress(ledgers: Ledgers, database: str) -> Iterator[str]:
 
 def check_backup(ledgers: Ledgers, *, may_refuse: bool) -> None:
     """Wait until the backup has each database. If the primary may refuse to write it, act as its admin would."""
-    for database in (*sorted(ledgers.open), DIRECTORIES):
+    # The others wait for the first, so only that one reports a refusal.
+    for database in (DATABASE, *sorted({*ledgers.open} - {DATABASE}), DIRECTORIES):
         _wait_until_stored(ledgers, database, may_refuse=may_refuse)
 
 
