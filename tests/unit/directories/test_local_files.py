@@ -39,6 +39,7 @@ def test_an_empty_directory_is_brought_along_once(store: Store, local: Path) -> 
     (local / "exports/daily").mkdir(parents=True)
     start(store, local)
     store.change("remove", "/exports/daily", True)
+    local.chmod(0o755)  # without root, it is sealed by its mode
     (local / "a").touch()
     start(store, local)
     assert [path for path, _ in store.query(lambda tree: list(tree.descendants("")))] == ["/a", "/exports"]

@@ -49,6 +49,7 @@ def kept(local: Path) -> dict[str, str]:
 
 def test_an_original_replaces_no_earlier_one(local: Path) -> None:
     for content in ("a", "a", "b"):
+        local.chmod(0o755)  # without root, it is sealed by its mode
         (local / "d").mkdir(exist_ok=True)
         (local / "d/a").write_text(content)
         assert take(local, "d/a") == {}

@@ -163,6 +163,7 @@ def test_a_failed_change_keeps_the_pin(machine: Machine, site: Path, lock: ExitS
 
 
 def test_a_replica_follows_the_primary_without_the_deploy(machine: Machine, site: Path, lock: ExitStack) -> None:
+    require_program("/usr/bin/python3")
     try:
         machine.change("follow", "abandoned", "", "2", "primary")
         machine.change("store_intent", '{"target": "old"}')
@@ -249,6 +250,7 @@ def test_the_node_gives_its_status_only_for_its_own_settings(machine: Machine, s
 
 
 def test_the_result_of_the_trial_ends_with_the_lock(machine: Machine, site: Path, lock: ExitStack) -> None:
+    require_program("/usr/bin/python3")
     machine.change("switch_migrated", "new", "old", "2")
     marker = site.parent / "DEPLOY/migrated"
     assert marker.read_text() == (site / "generation").read_text() == "2\n"
@@ -272,6 +274,7 @@ def test_the_release_checks_its_own_workers(machine: Machine, site: Path) -> Non
 
 
 def test_the_facts_after_a_change(machine: Machine, site: Path) -> None:
+    require_program("/usr/bin/python3")
     for id in ("new", "old", "next", "half"):
         write(site / "releases" / id, {"installed": "", "format": "9", "fingerprint": id})
     (site / "releases/half/installed").unlink()
