@@ -71,12 +71,12 @@ def restart_lease_process(node: Node) -> None:
 
 
 def assert_takes_over(free: Node, full: Node) -> None:
-    assert_is_elected(free, full)
-    create_tags(free, "after the failover")
-
-
-def assert_is_elected(free: Node, full: Node) -> None:
     free.wait_for(free.is_primary, "the node with free space is the primary", timeout=30)
+    create_tags(free, "after the failover")
+    assert_has_voted(full, free)
+
+
+def assert_has_voted(full: Node, free: Node) -> None:
     assert RaftFile(full.data / "raft").record.term == free.lease_status()["term"]
     assert not full.found("cannot vote")
     assert not full.found("Cannot write")
@@ -93,7 +93,8 @@ def test_full_standby_is_replaced_and_votes(start_cluster: MakeCluster) -> None:
     restart_lease_process(full)
     fillers = exhaust_disk(full.data)
     primary.kill("all")
-    assert_is_elected(free, full)
+    free.wait_for(free.is_primary, "the node with free space is the primary", timeout=30)
+    assert_has_voted(full, free)
     # It lacks a transaction, so the new primary has no standby until there is space.
     shutil.rmtree(fillers)
     free.wait_for(free.has_standby, "the other node is the standby", timeout=30)

@@ -139,7 +139,9 @@ def change_to_wsgi(project: Project, machines: Machines) -> None:
     project.append(".env.production", alert_variables("busy"))
     project.append(SETTINGS, 'LITEFS["LEASE_TTL"] = 4')
     with visitors(machines, *ALL):
-        assert "all nodes at once" in project.deploy()  # it may still report the last step's overload
+        output = project.deploy()
+    assert "all nodes at once" in output
+    assert output.endswith(("Healthy.\n", "Healthy, except for the overload.\n"))  # that of the last step
     assert "uvicorn" not in machines.run(1, "ls /srv/litefs-site/current/venv/bin")
 
 
