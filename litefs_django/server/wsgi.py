@@ -52,7 +52,6 @@ class Worker(gthread.ThreadWorker):
         self._reuse = Reuse()
         self.tpool = Scheduler(self.wsgi, guard, is_stopping=lambda: not self.alive)
         self.wsgi = self.tpool.application
-        listeners.allow_handshakes(self)
         super().run()
 
     def set_accept_enabled(self, enabled: bool) -> None:

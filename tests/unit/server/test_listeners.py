@@ -1,6 +1,8 @@
-"""The filter with which a stopping worker lets no further handshake begin."""
+"""How a stopping worker lets no further handshake begin."""
 
 import socket
+import subprocess
+import sys
 from unittest.mock import Mock
 
 import pytest
@@ -8,18 +10,35 @@ import pytest
 from litefs_django.server import listeners
 
 
-def test_only_new_handshakes_stop() -> None:
+@pytest.mark.parametrize("is_half_open", [False, True])
+def test_only_new_handshakes_stop(is_half_open: bool) -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        worker = Mock(sockets=[listener])
-        with socket.create_connection(listener.getsockname()) as earlier:
-            listeners.stop_handshakes(worker)
-            with pytest.raises(TimeoutError):
-                socket.create_connection(listener.getsockname(), timeout=0.1)
+        # With this option, the kernel finishes a handshake only when data arrives.
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 60 * is_half_open)
+        with socket.create_connection(listener.getsockname(), timeout=60) as earlier:
+            for _ in range(2):
+                listeners.stop_handshakes(Mock(sockets=[listener]))
+            with pytest.raises(ConnectionRefusedError):
+                socket.create_connection(listener.getsockname())
             earlier.sendall(b"GET")
             with listener.accept()[0] as accepted:
                 assert accepted.recv(3) == b"GET"
-        listeners.allow_handshakes(worker)
-        socket.create_connection(listener.getsockname(), timeout=60).close()
+                accepted.sendall(b"200")
+            assert earlier.recv(3) == b"200"
+
+
+def test_a_socket_that_gunicorn_takes_from_systemd_stays_open() -> None:
+    """The next server would refuse every connection."""
+    code = """
+from unittest.mock import Mock
+from gunicorn import systemd
+from litefs_django.server import listeners
+assert systemd.listen_fds() == 1
+listeners.site_conf = listeners.NodeFile = Mock()
+print(listeners.is_last_listener(Mock(cfg=Mock(bind=["127.0.0.1:8000"]), sockets=[Mock()])))
+"""
+    command = ["sh", "-c", 'LISTEN_FDS=1 LISTEN_PID=$$ exec "$@"', "sh", sys.executable, "-c", code]
+    assert subprocess.check_output(command, text=True) == "False\n"
 
 
 @pytest.mark.parametrize(
