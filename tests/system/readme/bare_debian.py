@@ -101,6 +101,8 @@ class BareDebian:
         """Put this version of Python on PATH."""
         run("tar", "--extract", "--file", python_builds.archive(python_builds.VERSIONS[minor]), cwd=self.path("/opt"))
         self.path(f"/usr/local/bin/python{minor}").symlink_to(f"/opt/python/bin/python{minor}")
+        # As an installer does. The user cannot store bytecode here, so each process would compile the library.
+        run("chroot", self.root, f"python{minor}", "-m", "compileall", "-q", "-j0", f"/opt/python/lib/python{minor}")
 
     def remove_sudo(self) -> None:
         self.path("/usr/bin/sudo").unlink()
