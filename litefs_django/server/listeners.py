@@ -20,7 +20,7 @@ LAST_HANDSHAKES = 0.3  # seconds for those that have begun: a round trip to a fa
 _BIND_TO_INTERFACE = 62  # SO_BINDTOIFINDEX, which not every build of Python names
 _NO_INTERFACE = 2**31 - 1
 # gunicorn's master imports its worker class before it takes systemd's sockets and removes this variable.
-_IS_SOCKET_ACTIVATED = os.environ.get("LISTEN_PID") == str(os.getpid())
+_IS_SOCKET_ACTIVATED = "LISTEN_FDS" in os.environ
 
 
 def is_last_listener(worker: Any) -> bool:
@@ -35,7 +35,10 @@ def is_last_listener(worker: Any) -> bool:
 
 
 def stop_handshakes(worker: Any) -> None:
-    """Refuse further handshakes, for all workers and for good. Those that have begun can finish."""
+    """Refuse further handshakes, for all workers and for good.
+
+    A handshake that has begun can finish, unless the backlog was full and the kernel has answered with a SYN cookie.
+    """
     # A filter that drops each SYN would need CAP_NET_ADMIN on newer kernels.
     for listener in _list_tcp(worker):
         with suppress(OSError):  # another worker has done it

@@ -1,5 +1,6 @@
 """How a stopping worker lets no further handshake begin."""
 
+import os
 import socket
 import subprocess
 import sys
@@ -16,8 +17,13 @@ def test_only_new_handshakes_stop(is_half_open: bool) -> None:
         # With this option, the kernel finishes a handshake only when data arrives.
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 60 * is_half_open)
         with socket.create_connection(listener.getsockname(), timeout=60) as earlier:
-            for _ in range(2):
-                listeners.stop_handshakes(Mock(sockets=[listener]))
+            user = os.geteuid()
+            os.seteuid(user or 65534)  # root may do more with a socket
+            try:
+                for _ in range(2):
+                    listeners.stop_handshakes(Mock(sockets=[listener]))
+            finally:
+                os.seteuid(user)
             with pytest.raises(ConnectionRefusedError):
                 socket.create_connection(listener.getsockname())
             earlier.sendall(b"GET")
@@ -31,9 +37,12 @@ def test_a_socket_that_gunicorn_takes_from_systemd_stays_open() -> None:
     """The next server would refuse every connection."""
     code = """
 from unittest.mock import Mock
-from gunicorn import systemd
-from litefs_django.server import listeners
+from gunicorn import arbiter, config, systemd
+settings = config.Config()
+settings.set("worker_class", "litefs_django.server.wsgi.Worker")
+arbiter.Arbiter(Mock(cfg=settings))
 assert systemd.listen_fds() == 1
+from litefs_django.server import listeners
 listeners.site_conf = listeners.NodeFile = Mock()
 print(listeners.is_last_listener(Mock(cfg=Mock(bind=["127.0.0.1:8000"]), sockets=[Mock()])))
 """
