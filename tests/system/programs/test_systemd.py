@@ -142,15 +142,21 @@ def test_other_users_cannot_reach_litefs(server: SystemdServer) -> None:
 
 @pytest.mark.exhaustive
 def test_the_firewall_returns(server: SystemdServer) -> None:
+    def read_invocation() -> str:
+        return server.run("systemctl", "show", "--value", "--property=InvocationID", "mysite").stdout
+
     def is_protected() -> bool:
-        is_ready = server.run("systemctl", "is-active", "mysite").returncode == 0
+        # `systemctl kill` returns at once, and the unit stays active until its processes have ended.
+        is_ready = read_invocation() != before and server.run("systemctl", "is-active", "mysite").returncode == 0
         return is_ready and server.run("systemctl", "list-jobs", "--quiet").stdout == "" and bool(tables(server))
 
     assert server.run("systemctl", "start", "mysite").returncode == 0
     for command in ("restart mysite", "kill litefs-firewall@mysite", "kill --signal=KILL mysite"):
+        before = read_invocation()
         assert server.run("systemctl", *command.split()).returncode == 0
         wait_until(is_protected, command, context=lambda: log(server))
-        assert [can_reach_litefs(server, "mysite"), can_reach_litefs(server, "nobody")] == [True, False]
+        can_reach = [can_reach_litefs(server, user) for user in ("mysite", "nobody")]
+        assert can_reach == [True, False], f"after {command}:\n{log(server)}"
 
 
 def test_the_firewall_with_a_group(server: SystemdServer) -> None:
