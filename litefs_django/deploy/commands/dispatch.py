@@ -39,9 +39,9 @@ from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.project.first_settings import FirstArguments
 from litefs_django.deploy.project.settings_file import PRODUCTION, choose_deployment
-from litefs_django.deploy.rollout.deploying import Choices
 from litefs_django.deploy.rollout.final_check import settle
 from litefs_django.deploy.rollout.rollback import roll_back
+from litefs_django.deploy.rollout.steps import Choices
 
 
 def run(console: Console, options: dict[str, Any], project: Path) -> None:

@@ -16,10 +16,10 @@ from litefs_django.deploy.machines.machine import names
 from litefs_django.deploy.packing.release import Release, ReleaseBuilder
 from litefs_django.deploy.packing.uv_runner import without_passwords
 from litefs_django.deploy.project.first_settings import MAIL_ADMINS
-from litefs_django.deploy.rollout import installing
-from litefs_django.deploy.rollout.deploying import Choices, Rollout
+from litefs_django.deploy.rollout import deploying, installing
 from litefs_django.deploy.rollout.first_data import LocalData
 from litefs_django.deploy.rollout.moving_uploads import check_sharing, hidden_directories
+from litefs_django.deploy.rollout.steps import Choices, Rollout
 from litefs_django.deploy.rollout.written_files import check_unlisted
 
 _ARCHIVE = "release.tar.gz"
@@ -80,7 +80,7 @@ def deploy(deployment: Deployment, choices: Choices) -> None:
             backup=backup if "backup" in site.extras else None,
             is_new_site=deployment.is_new_site,
         )
-        rollout.deploy()
+        deploying.deploy(rollout)
 
 
 def plan(deployment: Deployment, choices: Choices) -> None:

@@ -24,10 +24,10 @@ from litefs_django.deploy.machines.facts import Facts
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.packing.machine_list import copy_without_machines, without_machines
 from litefs_django.deploy.packing.rendering import render
-from litefs_django.deploy.rollout import deploying
-from litefs_django.deploy.rollout.deploying import Choices, Rollout
+from litefs_django.deploy.rollout import starting
 from litefs_django.deploy.rollout.history import History
 from litefs_django.deploy.rollout.installing import enroll_machines
+from litefs_django.deploy.rollout.steps import Choices, Rollout
 from litefs_django.health.rules import Rule
 from litefs_django.system.json_records import from_json
 from tests.support.messages import ON_YOUR_COMPUTER, RETIRED
@@ -401,11 +401,11 @@ def test_a_repair_with_an_older_checkout(
 ) -> None:
     """A release that cannot start cannot be asked for its migrations."""
     cluster = deployed(primary="")
-    monkeypatch.setattr(deploying, "start_nodes", lambda *_, **__: setattr(cluster, "status", deployed().status))
+    monkeypatch.setattr(starting, "start_nodes", lambda *_, **__: setattr(cluster, "status", deployed().status))
     monkeypatch.setattr(Machine, "task", Mock(side_effect=[["shop.0001"], later]))
     rollout = older_rollout(cluster)
     with pytest.raises(DeployError, match=error) if error else nullcontext():
-        rollout._start_nodes(is_upgrade=False)
+        rollout.restart_site(is_upgrade=False)
 
 
 def test_a_repeated_repair_with_an_older_checkout(deployed: MakeCluster) -> None:
@@ -415,7 +415,7 @@ def test_a_repeated_repair_with_an_older_checkout(deployed: MakeCluster) -> None
     machine.task = Mock(side_effect=[["shop.0001"], {"names": ["shop.0002"]}])
     rollout = older_rollout(cluster)
     with pytest.raises(DeployError, match=r"this release lacks: shop\.0002"):
-        rollout._start_nodes(is_upgrade=False)
+        rollout.check_tables()
     assert machine.task.call_args.args == ("a", "plan_way_back")
 
 

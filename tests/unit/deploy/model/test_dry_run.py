@@ -12,7 +12,7 @@ from litefs_django.deploy.commands import dry_run, replacing, shipping
 from litefs_django.deploy.common.fix import Fix
 from litefs_django.deploy.errors import DeployError, Refusals, Unreachable
 from litefs_django.deploy.machines.machine import Machine
-from litefs_django.deploy.rollout.deploying import Choices
+from litefs_django.deploy.rollout.steps import Choices
 from tests.unit.deploy.model.owner import Owner
 from tests.unit.deploy.model.test_interruptions import copy, prepare
 from tests.unit.deploy.model.world import pack

@@ -12,7 +12,7 @@ from litefs_django.deploy.layout import MACHINE_FORMAT
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.node_settings import MEDIA
 from litefs_django.deploy.packing.release import Release
-from litefs_django.deploy.rollout import deploying, installing
+from litefs_django.deploy.rollout import installing, steps
 from tests.support.messages import MIGRATES_AGAIN
 from tests.unit.deploy.model.owner import Owner
 from tests.unit.deploy.model.test_interruptions import advice, copy, interrupted, power_on
@@ -111,9 +111,9 @@ def test_the_status_works(owner: Owner) -> None:
 def test_no_way_leads_back_to_a_release_that_is_too_old(owner: Owner) -> None:
     world = deployed_with(LAST)
     owner.run(world, "B")
-    steps = len(world.log)
+    count = len(world.log)
     code, output = owner.run(world, "rollback")
-    assert (code, world.log[steps:]) == (1, [])
+    assert (code, world.log[count:]) == (1, [])
     assert "its litefs_django is too old" in output
     assert MIGRATES_AGAIN in owner.run(world, RESTORE)[1]
     assert served(world) == ["B"] * 3
@@ -142,8 +142,8 @@ def test_a_rollback_asks_after_an_interrupted_move_of_uploads(owner: Owner, monk
 
     world = deployed_with(MACHINE_FORMAT)
     with monkeypatch.context() as patch:
-        patch.setattr(deploying.Rollout, "_must_move_uploads", lambda self: True)
-        patch.setattr(deploying, "move_uploads", pin_and_die)
+        patch.setattr(steps.Rollout, "must_move_uploads", lambda self: True)
+        patch.setattr(steps, "move_uploads", pin_and_die)
         assert owner.run(world, "B")[0] == 130
     original = installing.read_stored
     monkeypatch.setattr(installing, "read_stored", read_stored)

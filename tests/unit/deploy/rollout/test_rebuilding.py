@@ -16,7 +16,7 @@ from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines.facts import Facts
 from litefs_django.deploy.on_machine import restored_data
-from litefs_django.deploy.rollout import deploying
+from litefs_django.deploy.rollout import deploying, steps
 from tests.support.migrating_site import ITEM, MigratingSite
 
 FITTING = {"later": [], "other_apps": [], "pending": [], "endangered_columns": [], "has_same_key": True}
@@ -107,9 +107,10 @@ def rollout_for(found: dict[str, Any], *, is_interactive: bool) -> Any:
     cluster.each.return_value = {"web1": "", "web2": '{"db": 1800000000}'}
     cluster.wait_for_primary().task.return_value = FITTING | found
     output = OutputWrapper(sys.stdout)
-    rollout = object.__new__(deploying.Rollout)
+    rollout = object.__new__(steps.Rollout)
     vars(rollout).update(cluster=cluster, console=Console(output, output, is_interactive=is_interactive, verbosity=0))
-    vars(rollout).update(backup="file:///backup", data=None, release=Mock(), _had_data=True)
+    vars(rollout).update(backup="file:///backup", data=None, release=Mock(shares_uploads=False), _had_data=True)
+    vars(rollout).update(site=Mock(has_database_cache=False), rehearse_first=Mock(), switch_first=Mock())
     return rollout
 
 
@@ -137,9 +138,11 @@ def test_questions(
 ) -> None:
     monkeypatch.setattr("builtins.input", lambda: answer)
     rollout = rollout_for(found, is_interactive=bool(answer))
-    rollout.choices = deploying.Choices(replace_secrets=has_option)
+    rollout.choices = steps.Choices(replace_secrets=has_option)
+    assert rollout.is_from_backup()
     with pytest.raises(DeployError, match=error) if error else nullcontext():
-        rollout._choose_first_data()
+        deploying._rebuild(rollout)
+    assert rollout.switch_first.called == (not error)
     output = capsys.readouterr().out
     assert "Restored db as it was after its last transaction at 2027-01-15 " in output
     assert "may get the ids and names of lost ones" in output
@@ -147,6 +150,6 @@ def test_questions(
 
 def test_only_a_witness_has_survived() -> None:
     rollout = rollout_for({"later": ["shop.0002"]}, is_interactive=False)
-    rollout._current = "that of the witness"
+    rollout.start_nodes = Mock()
     with pytest.raises(DeployError, match=r"lacks: shop\.0002"):
-        rollout._start_nodes(is_upgrade=False)
+        rollout.restart_site(is_upgrade=False)
