@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from django.core.management import get_commands
 from django.core.management.base import CommandError, CommandParser
 
+from litefs_django.deploy.commands.typing_mistakes import describe_ssh_option, join_times
 from litefs_django.deploy.common.intent import DEPLOY
 
 
@@ -65,8 +66,8 @@ _NODES = Value("names", "NODE", _NODE.help, "+")
 _MOMENT = Value(
     "moment",
     "TIME|COPY",
-    "In TIME_ZONE and in quotes, like '2026-12-24 17:59:30', or 17:59 for today. Or the name of a copy on the "
-    "machines. Later writes are undone. Default: list the copies.",
+    "In TIME_ZONE, like 2026-12-24 17:59:30, or 17:59 for today. Or the name of a copy on the machines. Later "
+    "writes are undone. Default: list the copies.",
     "?",
 )
 
@@ -150,6 +151,8 @@ class Parser(CommandParser):
         if words and words[0] in SUBCOMMANDS:
             defaults = super().parse_args([], namespace)
             return self._parse_subcommand(words[0], [*options, *words[1:]], defaults)
+        if advice := describe_ssh_option([*options, *words]):
+            self.error(advice)
         if words:
             self._refuse_mistyped(words[0], words[1:])
         return super().parse_args([*options, *words], namespace)
@@ -159,7 +162,7 @@ class Parser(CommandParser):
         parser = self._create_subparser(word)
         value = SUBCOMMANDS[word].value
         if value is None or value.nargs != REMAINDER:
-            return parser.parse_args(arguments, defaults)
+            return parser.parse_args(join_times(arguments, has_time_value=value is _MOMENT), defaults)
         # argparse would keep a leading "--" in the remainder.
         own, remainder = _split_at_first_word(arguments)
         parsed = parser.parse_args(own, defaults)

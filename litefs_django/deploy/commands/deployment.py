@@ -51,6 +51,8 @@ class Deployment:
         self._is_named = is_named
 
         if first is not None:
+            if not file.text:
+                first.check_one_domain()
             check_destinations(first.as_settings().machines)
             console.announce(first.as_settings().domains[0], file.path.name)
         if file.text:

@@ -58,6 +58,10 @@ def _matches(pattern: str) -> Callable[[object], bool]:
     return lambda value: isinstance(value, str) and re.fullmatch(pattern, value, re.ASCII) is not None
 
 
+def is_domain(value: object) -> bool:
+    return _matches(_DOMAIN)(value)
+
+
 def _is_command(value: object) -> bool:
     try:
         return isinstance(value, str) and "\0" not in value and bool(shlex.split(value))
@@ -93,7 +97,7 @@ def _dict_of(is_key: Callable[[object], bool], is_value: Callable[[object], bool
 
 # The test of each key, and what to write.
 _KEYS: dict[str, tuple[Callable[[object], bool], str]] = {
-    "DOMAINS": (_list_of(_matches(_DOMAIN)), "a list of domain names in lower case, like ['www.example.com']"),
+    "DOMAINS": (_list_of(is_domain), "a list of domain names in lower case, like ['www.example.com']"),
     "MACHINES": (
         _dict_of(_matches(_LABEL), _matches(_DESTINATION)),
         "names of lower-case letters, digits and hyphens, each with a destination for ssh, like "
@@ -137,7 +141,7 @@ assert list(_KEYS) == [option.name.upper() for option in fields(DeploySettings)]
 
 def _describe_invalid(key: str, value: object) -> str:
     if key == "DOMAINS" and isinstance(value, list):
-        invalid_names = [name for name in value if isinstance(name, str) and not _matches(_DOMAIN)(name)]
+        invalid_names = [name for name in value if isinstance(name, str) and not is_domain(name)]
         for name in invalid_names:
             if advice := _domain_advice(name):
                 return f"{name!r} is not valid. {advice}"
@@ -157,7 +161,7 @@ def _domain_advice(name: str) -> str:
     # Python's codec "idna" turns ß into ss, which is another domain.
     labels = (label if label.isascii() else f"xn--{label.encode('punycode').decode()}" for label in host.split("."))
     encoded = ".".join(labels)
-    if not _matches(_DOMAIN)(encoded):
+    if not is_domain(encoded):
         return ""
     if host.isascii():
         return f"Write only the name, in lower case: {encoded!r}."

@@ -11,7 +11,7 @@ from django.conf import settings
 
 from litefs_django.conf import site_conf, validators
 from litefs_django.conf.directories import has_only_data
-from litefs_django.deploy.common.configuration import DeploySettings, parse_deploy_settings
+from litefs_django.deploy.common.configuration import DeploySettings, is_domain, parse_deploy_settings
 from litefs_django.deploy.common.development_data import local_databases, unused_media_root
 from litefs_django.deploy.common.fix import Fix
 from litefs_django.deploy.console import Console
@@ -51,6 +51,19 @@ class FirstArguments:
             machines["witness"] = self.witness
             raw["WITNESSES"] = ["witness"]
         return parse_deploy_settings(raw)
+
+    def check_one_domain(self) -> None:
+        """Raise DeployError if the first machine is rather a second domain. As a node, it would be an arbitrary one."""
+        name, *others = self.machines
+        if not others or not is_domain(name.lower()):
+            return
+        is_twin = name.lower().removeprefix("www.") == self.domain.lower().removeprefix("www.")
+        # A list of host names is ambiguous, and one beside addresses or users is not.
+        if is_twin or any("@" in other or ("." in other and not is_domain(other.lower())) for other in others):
+            raise DeployError(
+                f"The command takes one domain, and then the machines. If {name} is a further domain, leave it out, "
+                f'and add it to LITEFS_DEPLOY["DOMAINS"] after the first deploy. If it is a machine, write USER@{name}.'
+            )
 
     def backup_url(self) -> str | None:
         try:

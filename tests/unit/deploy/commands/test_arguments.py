@@ -1,6 +1,7 @@
 """The command line of litefs_deploy, up to the choice of a subcommand."""
 
 import re
+from contextlib import nullcontext
 from typing import Any
 from unittest.mock import Mock
 
@@ -9,6 +10,7 @@ from django.core.management import CommandError, call_command, load_command_clas
 
 from litefs_django.deploy.commands import dispatch, managing
 from litefs_django.deploy.commands.arguments import SUBCOMMANDS, refuse_foreign_options
+from litefs_django.deploy.errors import DeployError
 from litefs_django.management.commands.litefs_deploy import Command
 
 
@@ -33,6 +35,16 @@ def parse(line: str, **options: Any) -> Any:
         ("manage -- check", {"command": ["check"]}),
         ("restore 17:59", {"moment": "17:59"}),
         ("restore-files media/a data --at 17:59", {"paths": ["media/a", "data"], "at": "17:59"}),
+        ("restore 2026-12-24 17:59:30", {"moment": "2026-12-24 17:59:30"}),
+        ("restore 2026-12-24 17:59:30 CET --dry-run", {"moment": "2026-12-24 17:59:30 CET", "dry_run": True}),
+        ("restore 17:59 -05:00", {"moment": "17:59 -05:00"}),
+        ("restore 5:59 pm", {"moment": "5:59 pm"}),
+        ("restore-files --at 2026-12-24 17:59 UTC DOCS", {"paths": ["DOCS"], "at": "2026-12-24 17:59 UTC"}),
+        ("restore-files a --at=2026-12-24 17:59", {"paths": ["a"], "at": "2026-12-24 17:59"}),
+        ("restore-files 2026-12-24 17:59 --at 18:00", {"paths": ["2026-12-24", "17:59"], "at": "18:00"}),
+        ("logs --since 2026-12-24 17:59 web2", {"node": "web2", "since": "2026-12-24 17:59"}),
+        ("logs --si 2026-12-24 --unt 2026-12-25 1:00", {"since": "2026-12-24", "until": "2026-12-25 1:00"}),
+        ("manage report --at 2026-12-24 17:59", {"command": ["report", "--at", "2026-12-24", "17:59"]}),
         ("download", {"path": ""}),
         ("download logs", {"path": "logs"}),
         ("remove web2 web3", {"names": ["web2", "web3"]}),
@@ -57,11 +69,36 @@ def test_a_subcommand_and_its_values(line: str, values: dict[str, Any]) -> None:
         ("--dry-run remove web2", "unrecognized arguments: --dry-run"),
         ("--node=web1", "unrecognized arguments: --node"),
         ("--update", "unrecognized arguments: --update"),
+        ("site.test root@web1 -p 2200", "ssh://root@203.0.113.1:2200"),
+        ("-p 2200 site.test root@web1", "ssh://root@203.0.113.1:2200"),
+        ("site.test -p2200 root@web1", "ssh://root@203.0.113.1:2200"),
+        ("site.test root@web1 --port=2200", "ssh://root@203.0.113.1:2200"),
+        ("site.test -i key root@web1", "IdentityFile"),
     ],
 )
 def test_bad_input(line: str, refusal: str) -> None:
     with pytest.raises(CommandError, match=re.escape(refusal)):
         parse(line)
+
+
+@pytest.mark.parametrize(
+    ("machines", "is_refused"),
+    [
+        ("www.site.test web1.site.test web2.site.test", True),
+        ("WWW.site.test root@10.0.0.1", True),
+        ("other.test root@10.0.0.1 root@10.0.0.2 root@10.0.0.3", True),
+        ("other.test 10.0.0.1 10.0.0.2", True),
+        ("other.test third.test root@web1", True),
+        ("web1.site.test web2.site.test web3.site.test", False),
+        ("web1.site.test alias2 alias3", False),
+        ("root@www.site.test 10.0.0.1 10.0.0.2", False),
+        ("www.site.test", False),
+    ],
+)
+def test_a_second_domain_among_the_machines(machines: str, is_refused: bool) -> None:
+    first = dispatch._first_arguments(parse(f"site.test {machines}"))
+    with pytest.raises(DeployError, match="takes one domain") if is_refused else nullcontext():
+        first.check_one_domain()
 
 
 def test_files_are_restored_on_the_primary(monkeypatch: pytest.MonkeyPatch) -> None:
