@@ -11,6 +11,20 @@ FAULTS = [
         test="tests/unit/deploy/model/test_trial.py::test_a_restore_has_replaced_only_one_database",
     ),
     Fault(
+        name="a deploy removes a commit without a question",
+        breaks="deploy",
+        right="if not git.contains(root, running.commit):",
+        wrong="if False:",
+        test="tests/unit/deploy/commands/test_older_checkout.py::test_commits",
+    ),
+    Fault(
+        name="the list of releases hides a failure",
+        breaks="releases",
+        right="outcome=Outcome.SERVED if has_served else outcome,",
+        wrong="outcome=Outcome.SERVED,",
+        test="tests/unit/deploy/model/test_releases.py::test_each_outcome",
+    ),
+    Fault(
         name="a deploy ships what was rolled back, without a question",
         breaks="deploy",
         right="if last.action != DEPLOY and not is_dry_run:",

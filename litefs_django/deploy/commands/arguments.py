@@ -45,6 +45,7 @@ _GOING_BACK = (_DRY_RUN, _REPLACE_SECRETS, _ACCEPT_DATA_LOSS)
 _DEPLOYING = (
     Option("--update-requirements", "Deploy with the newest Python patch and packages that the project allows."),
     Option("--keep-serving", "Let the old release serve during the migrations, with the new tables."),
+    Option("--replace-code", "Deploy a checkout that lacks the running commit."),
     _REPLACE_SECRETS,
     _ACCEPT_DATA_LOSS,
 )
@@ -73,6 +74,7 @@ _MOMENT = Value(
 
 SUBCOMMANDS = {
     "status": Subcommand("Show the releases and the state of the nodes."),
+    "releases": Subcommand("List the latest deploys, with their commits and outcomes."),
     "logs": Subcommand("Show the logs; in a terminal, until Ctrl-C.", options=[_ON_NODE, *_LOG_RANGE]),
     "manage": Subcommand("Run a management command on the primary.", _COMMAND, options=[_ON_NODE]),
     "rollback": Subcommand("Return to the previous release. May unapply migrations.", options=_GOING_BACK),

@@ -22,6 +22,7 @@ from litefs_django.deploy.commands import (
     logs,
     maintenance,
     managing,
+    releases,
     removing,
     replacing,
     shipping,
@@ -208,6 +209,7 @@ def _exit_on_failure(code: int) -> None:
 FUNCTIONS: dict[str, Callable[..., None]] = {
     DEPLOY: _deploy,
     "status": _status,
+    "releases": releases.list_releases,
     "logs": _logs,
     "manage": _manage,
     "rollback": _rollback,

@@ -11,6 +11,7 @@ from litefs_django.deploy.commands.clearance import CheckedRelease, Clearance
 from litefs_django.deploy.commands.deployment import Deployment
 from litefs_django.deploy.commands.first_summary import describe_omissions
 from litefs_django.deploy.commands.key_copy import check_own_key
+from litefs_django.deploy.commands.older_checkout import describe_lack
 from litefs_django.deploy.machines import firewalls, preflight
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.deployed_secrets import DeployedSecrets
@@ -28,17 +29,16 @@ from litefs_django.deploy.packing.requirements import Requirements, find_require
 from litefs_django.deploy.project.project import Project
 from litefs_django.deploy.review.findings import Finding
 from litefs_django.deploy.review.release_review import ReleaseReview
+from litefs_django.deploy.rollout.steps import Choices
 from litefs_django.system.paths import exists
 from litefs_django.system.systemd import parse_next_run
 from litefs_django.system.threads import run_in_thread
 
 
-def run_prechecks(
-    deployment: Deployment, stack: ExitStack | None, *, replaces_secrets: bool, updates_requirements: bool
-) -> Clearance:
+def run_prechecks(deployment: Deployment, stack: ExitStack | None, choices: Choices) -> Clearance:
     """Check the site and the machines at the same time. With a `stack`, lock the machines until it closes."""
     cluster = deployment.cluster
-    clearance = Clearance(deployment, is_dry_run=stack is None, updates_requirements=updates_requirements)
+    clearance = Clearance(deployment, is_dry_run=stack is None, updates_requirements=choices.update_requirements)
     refusals = clearance.refusals
     requirements = None
     dropping = checking = None  # the threads that check the machines; they do not start if the connection fails
@@ -66,7 +66,9 @@ def run_prechecks(
                 clearance.dns.check()
             with refusals.collecting():
                 _check_times(cluster, clearance)
-    _check_secrets(deployment, clearance, has_approval=replaces_secrets)  # after the step, because it may ask
+    # After the step, because these may ask. A dry run only warns.
+    _check_code(deployment, clearance, has_approval=choices.replace_code or clearance.is_dry_run)
+    _check_secrets(deployment, clearance, has_approval=choices.replace_secrets or clearance.is_dry_run)
     return clearance
 
 
@@ -211,6 +213,24 @@ def _sort_findings(deployment: Deployment, clearance: Clearance, findings: Seque
             )
 
 
+def _check_code(deployment: Deployment, clearance: Clearance, *, has_approval: bool) -> None:
+    """Ask before a checkout that lacks changes of the running release replaces it."""
+    if clearance.checked is None or clearance.deployed_release is None:
+        return
+    running = deployment.cluster.origin_of(clearance.deployed_release)
+    if problem := describe_lack(clearance.checked.builder.root, running):
+        fix = "To deploy this checkout nevertheless, add --replace-code."
+        _ask_or_refuse(deployment, clearance, problem, fix, has_approval=has_approval)
+
+
+def _ask_or_refuse(deployment: Deployment, clearance: Clearance, problem: str, fix: str, *, has_approval: bool) -> None:
+    console = deployment.console
+    if has_approval:
+        console.note(f"Warning: {problem}")
+    elif clearance.refusals or not console.agrees(f"{problem}\nDeploy nevertheless"):
+        clearance.refusals.add(f"{problem} {fix}")
+
+
 def _check_secrets(deployment: Deployment, clearance: Clearance, *, has_approval: bool) -> None:
     """Name the variables that change, and ask before one is lost."""
     deployed = clearance.deployed
@@ -229,10 +249,8 @@ def _check_secrets(deployment: Deployment, clearance: Clearance, *, has_approval
         console.note(f"{env_file} changes these variables: {', '.join(changed)}")
     if losses := deployed.losses(new, key_names):
         problem = f"{env_file} may be an old file. It would {'; and '.join(losses)}."
-        if has_approval:
-            console.note(f"Warning: {problem}")
-        elif clearance.refusals or not console.agrees(f"{problem}\nDeploy nevertheless"):
-            clearance.refusals.add(
-                f"{problem} Correct the file, or move it away to keep the machines' variables. If the change is "
-                "intended, add --replace-secrets."
-            )
+        fix = (
+            "Correct the file, or move it away to keep the machines' variables. If the change is intended, add "
+            "--replace-secrets."
+        )
+        _ask_or_refuse(deployment, clearance, problem, fix, has_approval=has_approval)

@@ -7,10 +7,11 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from litefs_django.conf.validators import redacted
-from litefs_django.deploy.commands import dry_run, first_summary, key_copy, replacing
+from litefs_django.deploy.commands import dry_run, first_summary, key_copy, older_checkout, replacing
 from litefs_django.deploy.commands.clearance import CheckedRelease, Clearance
 from litefs_django.deploy.commands.deployment import Deployment
 from litefs_django.deploy.commands.prechecks import run_prechecks
+from litefs_django.deploy.common.intent import Origin
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines.machine import names
 from litefs_django.deploy.packing.release import Release, ReleaseBuilder
@@ -29,12 +30,7 @@ def deploy(deployment: Deployment, choices: Choices) -> None:
     """Deploy the checkout. No machine changes until all checks have passed, and the owner has agreed."""
     cluster = deployment.cluster
     with deployment.locks() as stack:
-        clearance = run_prechecks(
-            deployment,
-            stack,
-            replaces_secrets=choices.replace_secrets,
-            updates_requirements=choices.update_requirements,
-        )
+        clearance = run_prechecks(deployment, stack, choices)
         checked = clearance.checked
         with clearance.refusals.collecting():
             data = _find_data(deployment, checked, choices.copy_data) if checked else None
@@ -46,6 +42,7 @@ def deploy(deployment: Deployment, choices: Choices) -> None:
         assert checked is not None
         site = checked.builder.site
 
+        origin = _note_origin(deployment, checked.builder)
         deployment.note_machines()
         replacing.check_deploy(cluster, deployment.console)
         copies_key = key_copy.needs_copy(deployment, checked, replaces_secrets=choices.replace_secrets)
@@ -62,7 +59,7 @@ def deploy(deployment: Deployment, choices: Choices) -> None:
         secrets = installing.cluster_secrets(cluster)
         if copies_key and key_copy.save_copy(deployment, secrets["SECRET_KEY"]):
             _add_key(checked.builder, secrets)
-        release = _pack(deployment, clearance, checked.builder, secrets)
+        release = _pack(deployment, clearance, checked.builder, secrets, origin)
         if clearance.deployed_release is not None:
             check_sharing(deployment.console, clearance.deployed_release, release, "Deploy nevertheless")
             check_unlisted(deployment.console, clearance.deployed_release, release)
@@ -73,6 +70,7 @@ def deploy(deployment: Deployment, choices: Choices) -> None:
             console=deployment.console,
             choices=choices,
             release=release,
+            origin=origin,
             archive=deployment.temporary / _ARCHIVE,
             site=site,
             dns=clearance.dns,
@@ -86,8 +84,7 @@ def deploy(deployment: Deployment, choices: Choices) -> None:
 def plan(deployment: Deployment, choices: Choices) -> None:
     """Run the checks of a deploy without the lock, and print its plan."""
     cluster = deployment.cluster
-    # A dry run only warns about lost secrets.
-    clearance = run_prechecks(deployment, None, replaces_secrets=True, updates_requirements=choices.update_requirements)
+    clearance = run_prechecks(deployment, None, choices)
     checked = clearance.checked
     with clearance.refusals.collecting():
         data = _find_data(deployment, checked, choices.copy_data) if checked else None
@@ -104,6 +101,7 @@ def plan(deployment: Deployment, choices: Choices) -> None:
         raise DeployError(clearance.without_unwritten_file(str(clearance.refusals)))
     assert checked is not None
 
+    origin = _note_origin(deployment, checked.builder)
     deployment.note_machines()
     replacing.check_deploy(cluster, deployment.console, is_dry_run=True)
     clearance.dns.announce()
@@ -115,7 +113,7 @@ def plan(deployment: Deployment, choices: Choices) -> None:
     if cluster.newest is None:
         lines = _plan_first_deploy(deployment, data, choices.copy_data)
     else:
-        release = _pack(deployment, clearance, checked.builder, secrets)
+        release = _pack(deployment, clearance, checked.builder, secrets, origin)
         if clearance.deployed_release is not None:
             _plan_sharing(deployment, clearance.deployed_release, release)
         ttl = checked.builder.site.node_settings.get('LITEFS["LEASE_TTL"]', "")  # as in the release's file "lease_ttl"
@@ -176,12 +174,22 @@ def _add_key(builder: ReleaseBuilder, secrets: dict[str, str]) -> None:
     builder.site = replace(builder.site, environment=environment)
 
 
-def _pack(deployment: Deployment, clearance: Clearance, builder: ReleaseBuilder, secrets: dict[str, str]) -> Release:
+def _note_origin(deployment: Deployment, builder: ReleaseBuilder) -> Origin:
+    """Name the uncommitted changes, and return the checkout's commit."""
+    commit = builder.find_commit()
+    if line := older_checkout.describe_uncommitted(commit):
+        deployment.console.note(line)
+    return older_checkout.as_origin(commit)
+
+
+def _pack(
+    deployment: Deployment, clearance: Clearance, builder: ReleaseBuilder, secrets: dict[str, str], origin: Origin
+) -> Release:
     """Write the release to `_ARCHIVE` in the temporary directory."""
     with deployment.console.step("Packing the release"):
         replaced = clearance.deployed.replaced_after(builder.site.environment) if clearance.deployed else []
         archive = deployment.temporary / _ARCHIVE
-        return builder.write(archive, secrets["LITEFS_SECRET"], replaced)
+        return builder.write(archive, secrets["LITEFS_SECRET"], replaced, origin)
 
 
 def _plan_sharing(deployment: Deployment, deployed: Release, release: Release) -> None:

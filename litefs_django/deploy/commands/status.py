@@ -113,12 +113,12 @@ def _read_origins(cluster: Cluster, machines: Sequence[Machine]) -> dict[str, st
     origins = {}
     for id in {newest.previous, *(machine.facts.current for machine in machines)} - {"", newest.current}:
         with suppress(DeployError):  # a running deploy may have removed it
-            origins[id] = describe_release(read_stored(cluster, id))
+            origins[id] = describe_release(cluster, read_stored(cluster, id))
     return origins
 
 
 def _show_machines(cluster: Cluster, console: Console, release: Release, origins: Mapping[str, str]) -> None:
-    console.note(f"https://{release.domain}/ runs {describe_release(release)}.")
+    console.note(f"https://{release.domain}/ runs {describe_release(cluster, release)}.")
     if cluster.newest and cluster.newest.facts.previous in origins:
         console.note(f"Before that, it ran {origins[cluster.newest.facts.previous]}.")
     console.note("")

@@ -4,6 +4,7 @@ import json
 import shlex
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass
+from enum import StrEnum
 
 from litefs_django.health.rules import Problem, Rule
 from litefs_django.system.json_records import from_json
@@ -17,6 +18,32 @@ _NOUNS = {
     "change-cluster-secret": "change of the secret",
     "replace": "replacement",
 }
+
+
+@dataclass(frozen=True, kw_only=True)
+class Origin:
+    """The checkout from which a release was deployed."""
+
+    commit: str = ""  # "" without git
+    has_changes: bool = False  # True if the files differed from that commit
+    changed: Sequence[str] = ()  # the first few tracked ones of these
+
+
+class Outcome(StrEnum):
+    SERVED = "served"
+    FAILED = "failed"
+    UNFINISHED = "unfinished"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Entry:
+    """An operation in the list of `litefs_deploy releases`."""
+
+    action: str
+    target: str
+    origin: Origin | None
+    began_at: int  # a Unix time
+    outcome: Outcome
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -38,6 +65,9 @@ class Intent:
     copy: str = ""  # the directory with the databases from before a rollback
     copied_on: Sequence[str] = ()  # the machines that have been the primary in that rollback
     is_done: bool = False
+    origin: Origin | None = None  # of the target; None if only its manifest has one
+    began_at: int | None = None  # a Unix time; None if the operation gets no entry
+    entries: Sequence[Entry] = ()  # of the operations before this one, oldest first
 
     @property
     def removes_machines(self) -> bool:
@@ -65,6 +95,11 @@ class Intent:
     @property
     def place_of_copy(self) -> str:
         return f"{self.copy} on {', or else on '.join(self.copied_on)}"
+
+    def find_origin(self, release: str) -> Origin | None:
+        """Return the last checkout that has deployed this release. Several commits can have the same files."""
+        operations: list[Intent | Entry] = [self, *reversed(self.entries)]
+        return next((each.origin for each in operations if each.target == release and each.origin), None)
 
     @classmethod
     def parse(cls, text: str) -> Intent | None:

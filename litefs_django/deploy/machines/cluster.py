@@ -12,12 +12,13 @@ from datetime import UTC, datetime
 from functools import partial
 
 from litefs_django.deploy.common.configuration import DeploySettings
-from litefs_django.deploy.common.intent import Intent, as_unfinished
+from litefs_django.deploy.common.intent import Intent, Origin, as_unfinished
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines.cluster_status import NOT_RUNNING
 from litefs_django.deploy.machines.facts import Retired
 from litefs_django.deploy.machines.machine import Machine
+from litefs_django.deploy.packing.release import Release
 from litefs_django.health.rules import Problem, Rule, join_by_cause
 from litefs_django.litefs.positions import Position
 from litefs_django.system.threads import run_in_thread
@@ -194,8 +195,14 @@ class Cluster:
         copies = [machine.facts.intent for machine in self.machines if machine.facts.intent]
         if not copies:
             return None
-        # Within a generation, an unfinished copy wins, and then one that has the undo of a restore.
-        return max(copies, key=lambda intent: (intent.generation, not intent.is_done, intent.undo_second))
+        # Within a generation, an unfinished copy wins, and then one that has the undo of a restore. A deploy that needs
+        # no switch keeps the generation.
+        return max(copies, key=lambda it: (it.generation, not it.is_done, it.undo_second, it.began_at or 0))
+
+    def origin_of(self, release: Release) -> Origin:
+        """Return the last checkout that has deployed this release, or else the one that has packed it."""
+        found = self.intent.find_origin(release.id) if self.intent else None
+        return found or Origin(commit=release.commit, has_changes=release.has_uncommitted_changes)
 
     @property
     def generation(self) -> int:

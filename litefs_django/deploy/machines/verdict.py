@@ -4,21 +4,25 @@ import re
 from collections.abc import Iterator, Sequence
 
 from litefs_django.data.moments import format_moment
+from litefs_django.deploy.common.intent import Origin
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import names
 from litefs_django.deploy.packing.release import Release
 
 
-def describe_release(release: Release) -> str:
+def describe_release(cluster: Cluster, release: Release) -> str:
     """Return the id with the date and the commit, as far as they are known."""
     if not release.packed_at:
         return f"release {release.id} of an unknown date"
     text = f"release {release.id} of {format_moment(release.packed_at)}"
-    if not release.commit:
-        return text
-    changes = " with uncommitted changes" if release.has_uncommitted_changes else ""
-    return f"{text} (commit {release.commit[:7]}{changes})"
+    origin = cluster.origin_of(release)
+    return f"{text} (commit {describe_commit(origin)})" if origin.commit else text
+
+
+def describe_commit(origin: Origin) -> str:
+    changes = " with uncommitted changes" if origin.has_changes else ""
+    return f"{origin.commit[:7]}{changes}"
 
 
 def print_verdict(

@@ -4,7 +4,7 @@ import os
 import shutil
 import subprocess
 import tempfile
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -16,25 +16,46 @@ _LIST_IGNORED = ("ls-files", "-z", "--others", "--ignored", "--exclude-standard"
 
 
 class Commit(NamedTuple):
-    """The hash of HEAD, or "" without one, and whether the project's files differ from that commit."""
+    """The hash of HEAD, or "" without one, and the project's files that differ from it, relative to its root."""
 
     hash: str = ""
-    has_changes: bool = False
+    changed: Sequence[str] = ()  # tracked ones
+    added: Sequence[str] = ()  # untracked ones
 
 
 def find_commit(root: Path, shipped: Collection[Path]) -> Commit:
-    """Return the commit of the project in `root`. An untracked file is a change only if it is shipped."""
+    """Return the commit of the project in `root`. Only the shipped and the deleted files count as changes."""
     try:
         committed = _git(root, "ls-tree", "-z", "--name-only", "HEAD")
         head = _git(root, "rev-parse", "HEAD")[0].strip()
-        changed = _git(root, "status", "-z", "--untracked-files=no", "--", ".")
+        changed = list_changed(root, "HEAD")
         untracked = _paths(root, "ls-files", "-z", "--others", "--exclude-standard")
     except OSError, subprocess.CalledProcessError:  # no git, no repository, or no commit yet
         return Commit()
     if not committed:  # a repository around the project, such as the home directory
         return Commit()
-    has_new_files = any(untracked.intersection([path, *path.parents]) for path in shipped)
-    return Commit(head, bool(changed) or has_new_files)
+    # git names a repository inside the project instead of its files.
+    covered = {each for path in shipped for each in (path, *path.parents)}
+    changed = [name for name in changed if root / name in covered or not os.path.lexists(root / name)]
+    return Commit(head, changed, sorted(path.relative_to(root).as_posix() for path in untracked & covered))
+
+
+def list_changed(root: Path, commit: str) -> list[str]:
+    """Return the tracked files below `root` that differ from this commit. Raise CalledProcessError."""
+    return _git(root, "diff", "-z", "--name-only", "--no-renames", "--relative", commit, "--", ".")
+
+
+def contains(root: Path, commit: str) -> bool:
+    """Return True if HEAD is this commit, or descends from it."""
+    try:
+        _git(root, "merge-base", "--is-ancestor", commit, "HEAD")
+    except subprocess.CalledProcessError:  # also if the repository has never fetched it
+        return False
+    return True
+
+
+def is_shallow(root: Path) -> bool:
+    return _git(root, "rev-parse", "--is-shallow-repository")[0].strip() == "true"
 
 
 def list_ignored_and_tracked(directory: Path) -> tuple[set[Path], set[Path]]:

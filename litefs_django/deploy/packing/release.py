@@ -15,13 +15,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from litefs_django.deploy import layout
+from litefs_django.deploy.common.intent import Origin
 from litefs_django.deploy.common.site import Site
 from litefs_django.deploy.common.visit import PROXY_FIX
 from litefs_django.deploy.node_settings import MEDIA
 from litefs_django.deploy.on_machine.site_files.unshared import below_static
-from litefs_django.deploy.packing import own_package, python_build
+from litefs_django.deploy.packing import git, own_package, python_build
 from litefs_django.deploy.packing.environment_file import as_shell
-from litefs_django.deploy.packing.git import find_commit
+from litefs_django.deploy.packing.git import Commit
 from litefs_django.deploy.packing.python_build import PythonBuild
 from litefs_django.deploy.packing.rendering import render
 from litefs_django.deploy.packing.resolving import Resolution
@@ -163,21 +164,18 @@ class ReleaseBuilder:
             for kind in ("service", "timer"):
                 yield f"{_unit(command)}.{kind}", render(self.site.project, f"scheduled.{kind}", values)
 
-    def write(
-        self,
-        archive: Path,
-        secret: str,
-        replaced_secrets: Sequence[str],
-    ) -> Release:
+    def find_commit(self) -> Commit:
+        shipped = [self.root / name.removeprefix("site/") for name in self.files]
+        # These differ for litefs_settings.py, which is shipped from a temporary file.
+        return git.find_commit(self.root, [*shipped, *self.files.values()])
+
+    def write(self, archive: Path, secret: str, replaced_secrets: Sequence[str], origin: Origin) -> Release:
         """Write the archive, and return its manifest. The ids depend on `secret`, so they reveal nothing."""
         site = self.site
         contents = {name: text.encode() for name, text in self.rendered.items()}
         contents["environment"] = as_shell(site.environment).encode()
         contents[own_package.WHEEL_NAME] = own_package.make_wheel()
         ids = self._compute_ids(contents, secret)
-        shipped = [self.root / name.removeprefix("site/") for name in self.files]
-        # These differ for litefs_settings.py, which is shipped from a temporary file.
-        commit = find_commit(self.root, [*shipped, *self.files.values()])
         release = Release(
             id=ids.release,
             venv=ids.venv,
@@ -200,8 +198,8 @@ class ReleaseBuilder:
             has_backup="backup" in site.extras,
             has_alerts=site.has_alerts,
             missing_workers=site.missing_workers,
-            commit=commit.hash,
-            has_uncommitted_changes=commit.has_changes,
+            commit=origin.commit,
+            has_uncommitted_changes=origin.has_changes,
             packed_at=int(time.time()),
         )
         contents = {

@@ -60,7 +60,7 @@ def finish(cluster: Cluster, console: Console, release: Release, dns: DnsSetup |
 
 
 def _as_stored(cluster: Cluster, release: Release) -> Release:
-    """Return the machines' manifest: a release that was installed before keeps its date and its commit."""
+    """Return the machines' manifest: a release that was installed before keeps its date."""
     try:
         return read_stored(cluster, release.id)
     except DeployError:  # the report names a machine that has just died
@@ -78,7 +78,7 @@ def _report(cluster: Cluster, console: Console, release: Release, report: health
     problems += [*report.problems, *workers]
     for warning in (*report.warnings, *report.wrong_records, *overload):
         console.warn_once(warning)
-    console.note(f"https://{release.domain}/ runs {describe_release(release)} on {names(cluster.data_nodes)}.")
+    console.note(f"https://{release.domain}/ runs {describe_release(cluster, release)} on {names(cluster.data_nodes)}.")
     exceptions = {"the overload": overload, "the DNS records": report.wrong_records}
     print_verdict(cluster, console, release, problems, [name for name, texts in exceptions.items() if texts])
     if problems:

@@ -1,12 +1,15 @@
 """Finds the release that has served last, and the state of an interrupted operation (DESIGN.md, "The intent")."""
 
+import time
 from dataclasses import replace
 from typing import Any
 
-from litefs_django.deploy.common.intent import Intent
+from litefs_django.deploy.common.intent import DEPLOY, Entry, Intent, Origin, Outcome
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.facts import Facts
 from litefs_django.deploy.rollout.switching import find_page_problem
+
+_MAX_ENTRIES = 30  # each command reads them from each machine
 
 
 class History:
@@ -15,6 +18,7 @@ class History:
     - `deployed`: the release of the last switch
     - `good`: the release that has served last; `before_good`: the one for its rollback
     - `others`: the releases that may have migrated since
+    - `entries`: the latest operations, up to the last one
     - `late`: the machines that have missed the last operation, if that is a finished rollback or restore
     """
 
@@ -34,14 +38,26 @@ class History:
         self.is_removing = last.removes_machines and not self.is_switched
         # The pins come before the change of the data, and a switch after it.
         self.has_unsettled_data = last.changes_data and is_any_pinned(cluster) and not self.is_switched
-        self.good, self.before_good, self.others = self._sort_releases(facts.current, has_failed=has_failed)
+        has_served = self._has_target_served(has_failed=has_failed)
+        self.good, self.before_good, self.others = self._sort_releases(facts.current, has_served=has_served)
+        self.entries = list(last.entries)
+        if last.began_at is not None:
+            outcome = Outcome.FAILED if has_failed else Outcome.UNFINISHED
+            entry = Entry(
+                action=last.action,
+                target=last.target,
+                origin=last.origin,
+                began_at=last.began_at,
+                outcome=Outcome.SERVED if has_served else outcome,
+            )
+            self.entries.append(entry)
         behind = [machine for machine in cluster.machines if 0 < machine.facts.generation < facts.generation]
         self.late = behind if last.is_done and last.goes_back else []
 
-    def _sort_releases(self, current: str, *, has_failed: bool) -> tuple[str, str, list[str]]:
+    def _sort_releases(self, current: str, *, has_served: bool) -> tuple[str, str, list[str]]:
         """Return the values of `good`, `before_good` and `others`."""
         last = self.last
-        if self._has_target_served(has_failed=has_failed):
+        if has_served:
             return last.target, last.previous, []
         tried = [current, *last.others]
         if not last.has_good_target:
@@ -65,18 +81,35 @@ class History:
         problems = self._cluster.each(lambda machine: find_page_problem(machine, machine.read_release(id)), servers)
         return not any(problems.values())
 
-    def plan(self, target: str, previous: str | None = None, **fields: Any) -> Intent:
-        """Return the intent to switch to a release. By default, its rollback returns to the last other good one."""
+    def plan(self, target: str, previous: str | None = None, *, origin: Origin | None = None, **fields: Any) -> Intent:
+        """Return the intent to switch to a release. By default, its rollback returns to the last other good one.
+
+        A deploy gets an entry only with an `origin`. Without one, it just settles what another command has left.
+        """
         if previous is None:
             previous = self.before_good if target == self.good else self.good
-        return Intent(
+        intent = Intent(
             target=target,
             previous=previous,
             last_good=self.good,
             earlier=self.before_good,
             others=self.others,
+            origin=origin or self.last.find_origin(target),
+            entries=self.entries[-_MAX_ENTRIES:],
             **fields,
         )
+        if intent.action == DEPLOY and origin is None:
+            return intent
+        if self._repeats_last(intent):
+            return replace(intent, began_at=self.last.began_at, entries=self.last.entries)
+        return replace(intent, began_at=int(time.time()))
+
+    def _repeats_last(self, intent: Intent) -> bool:
+        """Return True if the intent finishes the last operation, or deploys the same checkout again."""
+        last = self.last
+        if last.began_at is None or (last.is_done and last.action != DEPLOY):
+            return False
+        return (intent.action, intent.target, intent.origin) == (last.action, last.target, last.origin)
 
 
 def is_any_pinned(cluster: Cluster) -> bool:

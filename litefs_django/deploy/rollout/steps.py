@@ -2,9 +2,10 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
+from litefs_django.deploy.common.intent import Origin
 from litefs_django.deploy.common.site import Site
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, NotServing, Unreachable
@@ -28,6 +29,7 @@ class Choices:
 
     copy_data: bool | None = None  # None asks the owner
     keep_serving: bool = False
+    replace_code: bool = False
     replace_secrets: bool = False
     update_requirements: bool = False
 
@@ -40,6 +42,7 @@ class Rollout:
     console: Console
     choices: Choices
     release: Release
+    origin: Origin
     archive: Path  # in a directory for temporary files
     site: Site
     dns: DnsSetup
@@ -49,6 +52,7 @@ class Rollout:
 
     def __post_init__(self) -> None:
         self._history = History(self.cluster)
+        self._intent = self._history.plan(self.release.id, origin=self.origin)
         self.deployed = self._history.deployed
         self._is_deployed_too_old = self.cluster.is_too_old(self.deployed)
         self._had_data = any(machine.facts.has_data for machine in self.cluster.machines)  # before this deploy
@@ -97,7 +101,7 @@ class Rollout:
         starting.start_nodes(self.cluster, self.console, self.release, is_new_cluster=is_new, is_upgrade=is_upgrade)
 
     def _store_intent(self) -> None:
-        self.cluster.store_intent(self._history.plan(self.release.id, generation=self.cluster.next_generation()))
+        self.cluster.store_intent(replace(self._intent, generation=self.cluster.next_generation()))
 
     def create_cache_table(self) -> None:
         if self.site.has_database_cache:
@@ -157,7 +161,7 @@ class Rollout:
 
     def switch_first(self, *, moves_uploads: bool) -> None:
         """Let the servers migrate and start. There is no release to roll back to."""
-        switch = Switch(self.cluster, self.console, self.release, self._history.plan(self.release.id))
+        switch = Switch(self.cluster, self.console, self.release, self._intent)
         switch.begin()
         if moves_uploads:
             self._switch_with_uploads(switch)
@@ -250,7 +254,7 @@ class Rollout:
     def rehearse_and_switch(self, running: list[Machine], trial: Trial, *, moves_uploads: bool) -> None:
         """Try the migrations on a copy, and switch. If the release does not serve, roll the `running` machines back."""
         cluster = self.cluster
-        switch = Switch(cluster, self.console, self.release, self._history.plan(self.release.id))
+        switch = Switch(cluster, self.console, self.release, self._intent)
         migrations = None
         if switch.is_needed and trial.needs_rehearsal:
             tried = self._to_try(moves_uploads=moves_uploads)

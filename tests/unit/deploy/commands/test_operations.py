@@ -388,7 +388,7 @@ def test_a_failed_repair_keeps_the_way_back(deployed: MakeCluster) -> None:
 
 
 def older_rollout(cluster: Cluster) -> Rollout:
-    unused: dict[str, Any] = dict.fromkeys(("archive", "site", "dns", "data", "is_new_site"))
+    unused: dict[str, Any] = dict.fromkeys(("origin", "archive", "site", "dns", "data", "is_new_site"))
     return Rollout(cluster=cluster, console=QUIET, choices=Choices(), release=Mock(id="older"), backup=None, **unused)
 
 

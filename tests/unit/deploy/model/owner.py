@@ -23,6 +23,7 @@ from litefs_django.deploy.errors import DeployError, Refusals, Unreachable
 from litefs_django.deploy.machines import cluster, health, preflight
 from litefs_django.deploy.machines.facts import Facts
 from litefs_django.deploy.machines.machine import Machine
+from litefs_django.deploy.packing.git import Commit
 from litefs_django.deploy.rollout.dns_setup import DnsSetup
 from litefs_django.management.commands import litefs_deploy
 from litefs_django.system import waiting
@@ -69,13 +70,15 @@ class Owner:
     world: World
     accepts_data_loss = True
     verbosity = 0
+    now = 0  # a Unix time
+    commit = ""  # of the checkout; by default, each version of the code has one
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, directory: Path) -> None:
         self._directory = directory
         self._lines: list[str] = []
         self._code = ""  # the version that the last deploy has shipped
         self._count = itertools.count()
-        clock = SimpleNamespace(monotonic=itertools.count(0, 4).__next__, sleep=lambda _: None, time=lambda: 0)
+        clock = SimpleNamespace(monotonic=itertools.count(0, 4).__next__, sleep=lambda _: None, time=lambda: self.now)
         for name, module in list(sys.modules.items()):
             if name.startswith("litefs_django.deploy.") and ".on_machine" not in name:
                 for attribute, value in {"time": clock, "run_in_thread": _AtOnce}.items():
@@ -83,7 +86,7 @@ class Owner:
                         monkeypatch.setattr(module, attribute, value)
         monkeypatch.setattr(waiting, "time", clock)
         monkeypatch.setattr(Facts, "parse", cache(Facts.parse))
-        monkeypatch.setattr(shipping, "run_prechecks", lambda site, stack, **_: self._check(site, stack, self._code))
+        monkeypatch.setattr(shipping, "run_prechecks", lambda site, stack, _: self._check(site, stack, self._code))
         monkeypatch.setattr("litefs_django.deploy.commands.key_copy.needs_copy", lambda *arguments, **options: False)
         for module in (cluster, status):
             monkeypatch.setattr(module, "wait", lambda futures, **options: None)
@@ -169,6 +172,7 @@ class Owner:
         preflight.check_machines(deployment.cluster)
         site = SimpleNamespace(project=Path(), extras=[], has_database_cache=False, node_settings={})
         builder = SimpleNamespace(site=site, write=lambda *arguments: pack(code, self.world.checkout))
+        builder.find_commit = lambda: Commit(self.commit or code.lower() * 40)
         deployment.loaded = SimpleNamespace(values={"LITEFS": {}})
         dns = DnsSetup(deployment.cluster, deployment.console, Path())
 

@@ -12,6 +12,7 @@ from litefs_django.deploy.commands import dry_run, replacing, shipping
 from litefs_django.deploy.common.fix import Fix
 from litefs_django.deploy.errors import DeployError, Refusals, Unreachable
 from litefs_django.deploy.machines.machine import Machine
+from litefs_django.deploy.packing.git import Commit
 from litefs_django.deploy.rollout.steps import Choices
 from tests.unit.deploy.model.owner import Owner
 from tests.unit.deploy.model.test_interruptions import copy, prepare
@@ -96,6 +97,7 @@ def test_a_dry_run_checks_the_shared_directories(monkeypatch: pytest.MonkeyPatch
 def test_a_dry_run_checks_the_data_of_a_first_deploy(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     clearance = Mock(is_first=False, refusals=Refusals(), without_unwritten_file=str)
     monkeypatch.setattr(shipping, "run_prechecks", Mock(return_value=clearance))
+    clearance.checked.builder.find_commit.return_value = Commit()
     monkeypatch.setattr(replacing, "check_deploy", Mock())
     monkeypatch.setattr("litefs_django.deploy.commands.key_copy.needs_copy", Mock(return_value=False))
     deployment = Mock(project=tmp_path, fix=Fix(), cluster=Mock(newest=None, machines=[]))

@@ -20,14 +20,17 @@ def test_changes(tmp_path: Path) -> None:
     root.mkdir()
     code = root / "views.py"
     code.touch()
+    (root / "db.sqlite3").touch()
     (tmp_path / "outside").touch()
     head = commit_all(tmp_path)
     (tmp_path / "outside").write_text("changed")
     (root / "new").touch()
-    assert find_commit(root, [code]) == Commit(head, has_changes=False)
-    assert find_commit(root, [code, root / "new"]) == Commit(head, has_changes=True)
+    (root / "db.sqlite3").write_text("changed")
+    assert find_commit(root, [code]) == Commit(head, [], [])
+    code.write_text("changed")
+    assert find_commit(root, [code, root / "new"]) == Commit(head, ["views.py"], ["new"])
     code.unlink()
-    assert find_commit(root, []) == Commit(head, has_changes=True)
+    assert find_commit(root, []) == Commit(head, ["views.py"], [])
 
 
 def test_without_a_commit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from litefs_django.deploy.common.configuration import DeploySettings
+from litefs_django.deploy.common.intent import Origin
 from litefs_django.deploy.common.site import Site
 from litefs_django.deploy.packing import own_package
 from litefs_django.deploy.packing.release import Release, ReleaseBuilder, digest
@@ -37,7 +38,7 @@ def pack(project: Path, secret: str = "secret", line: str = "a==1", pylock: str 
     builder = ReleaseBuilder(
         replace(site, **changes), Resolution(project, [line], PYTHON, pylock), {"manage.py": project / "manage.py"}
     )
-    return builder.write(project / "release.tar.gz", secret, [])
+    return builder.write(project / "release.tar.gz", secret, [], Origin())
 
 
 def changed(old: Release, new: Release) -> set[str]:
