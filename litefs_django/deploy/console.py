@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from django.core.management.base import OutputWrapper
 
 from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.repetitions import Repetitions
 
 _NEEDS_APPROVAL = "Stopped, because this can lose data. Confirm it in a terminal, or add --accept-data-loss."
 
@@ -27,6 +28,7 @@ class Console:
         self._stderr = stderr
         self._is_line_open = False  # True while the line of a step or a question lacks its end
         self._warnings: set[str] = set()
+        self.repetitions = Repetitions()  # only a deploy replaces it with one that knows texts
         self._lock = threading.Lock()  # for `_stdout` and `_is_line_open`
 
     @contextmanager
@@ -64,6 +66,13 @@ class Console:
         if text not in self._warnings:
             self._warnings.add(text)
             self._write(f"Warning: {text}")
+
+    def warn_if_new(self, text: str, label: str = "") -> None:
+        """Print a warning unless the last deploy has had it, too. `label` then stands for it in the last lines."""
+        if self.repetitions.is_new(text):
+            self.warn_once(text)
+        else:
+            self.repetitions.omit(text, label)
 
     def choose(self, words: Collection[str]) -> str:
         """Ask until the user types one of these words, and return it."""

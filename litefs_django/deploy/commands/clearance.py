@@ -43,18 +43,22 @@ class Clearance:
         self.needs_env_file = False  # True if a finding advises a variable in that file
         self.is_first = not deployment.is_saved  # True if the owner has to confirm the settings
         self.omissions: list[str] = []  # for that question; see first_summary.py
-        self.notes: list[str] = []  # such as a line for each scheduled command
+        self.notes: list[str] = []
+        self.next_runs: dict[str, str] = {}  # a line for each scheduled command, by that command and its time
 
     def report(self) -> None:
         """Print the warnings, also if there are refusals."""
         console = self._deployment.console
         env_file = self._deployment.cluster.deploy.env_file
         for text in self.warnings:
-            console.note(f"Warning: {self.without_unwritten_file(text)}")
+            console.warn_if_new(self.without_unwritten_file(text))
         if self.deployed is None and self.needs_env_file and not exists(self._deployment.environment_path):
             console.note(f"There is no {env_file} yet. If you create it, the deploy adds it to .gitignore.")
         for text in self.notes:
             console.note(text)
+        for entry, text in self.next_runs.items():
+            if console.repetitions.is_new(entry):
+                console.note(text)
 
     def without_unwritten_file(self, text: str) -> str:
         """Replace the name of the settings file while that is not written. The owner would create it otherwise.

@@ -125,7 +125,7 @@ def _check_times(cluster: Cluster, clearance: Clearance) -> None:
             )
         elif found := parse_next_run(line):
             local = found.astimezone(timezone.get_default_timezone())
-            clearance.notes.append(f'"{command}" runs next on {local:%a %Y-%m-%d %H:%M %Z}.')
+            clearance.next_runs[f"{command} {when}"] = f'"{command}" runs next on {local:%a %Y-%m-%d %H:%M %Z}.'
         elif "Next elapse: never" in line:
             clearance.warnings.append(f'"{command}" never runs, because {when!r} has no time in the future.')
 

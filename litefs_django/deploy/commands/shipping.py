@@ -17,6 +17,7 @@ from litefs_django.deploy.machines.machine import names
 from litefs_django.deploy.packing.release import Release, ReleaseBuilder
 from litefs_django.deploy.packing.uv_runner import without_passwords
 from litefs_django.deploy.project.first_settings import MAIL_ADMINS
+from litefs_django.deploy.repetitions import Repetitions
 from litefs_django.deploy.rollout import deploying, installing
 from litefs_django.deploy.rollout.first_data import LocalData
 from litefs_django.deploy.rollout.moving_uploads import check_sharing, hidden_directories
@@ -37,6 +38,8 @@ def deploy(deployment: Deployment, choices: Choices) -> None:
             if data is not None and choices.copy_data is None and not deployment.console.is_interactive:
                 raise DeployError(f"Add --copy-data to start with {data}, or --no-copy-data to start without.")
         _save_new_settings(deployment, clearance)
+        if cluster.intent is not None and not clearance.refusals and deployment.console.verbosity < 2:
+            deployment.console.repetitions = Repetitions(cluster.intent.known)
         clearance.report()
         clearance.refusals.raise_if_any()
         assert checked is not None
@@ -186,10 +189,8 @@ def _pack(
     deployment: Deployment, clearance: Clearance, builder: ReleaseBuilder, secrets: dict[str, str], origin: Origin
 ) -> Release:
     """Write the release to `_ARCHIVE` in the temporary directory."""
-    with deployment.console.step("Packing the release"):
-        replaced = clearance.deployed.replaced_after(builder.site.environment) if clearance.deployed else []
-        archive = deployment.temporary / _ARCHIVE
-        return builder.write(archive, secrets["LITEFS_SECRET"], replaced, origin)
+    replaced = clearance.deployed.replaced_after(builder.site.environment) if clearance.deployed else []
+    return builder.write(deployment.temporary / _ARCHIVE, secrets["LITEFS_SECRET"], replaced, origin)
 
 
 def _plan_sharing(deployment: Deployment, deployed: Release, release: Release) -> None:

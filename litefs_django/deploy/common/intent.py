@@ -68,6 +68,7 @@ class Intent:
     origin: Origin | None = None  # of the target; None if only its manifest has one
     began_at: int | None = None  # a Unix time; None if the operation gets no entry
     entries: Sequence[Entry] = ()  # of the operations before this one, oldest first
+    known: Sequence[str] = ()  # the digests of the last deploy's warnings (repetitions.py)
 
     @property
     def removes_machines(self) -> bool:

@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from functools import partial
 
 from litefs_django.deploy.common.configuration import DeploySettings
-from litefs_django.deploy.common.intent import Intent, Origin, as_unfinished
+from litefs_django.deploy.common.intent import DEPLOY, Intent, Origin, as_unfinished
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines.cluster_status import NOT_RUNNING
@@ -226,8 +226,11 @@ class Cluster:
         self.each(store, may_die=True)
 
     def mark_as_done(self) -> None:
-        assert self.intent is not None
-        self.store_intent(replace(self.intent, is_done=True))
+        """End the operation. The warnings of a deploy are known from now on."""
+        intent = self.intent
+        assert intent is not None
+        known = sorted(self._console.repetitions.seen) if intent.action == DEPLOY else intent.known
+        self.store_intent(replace(intent, is_done=True, known=known))
 
     @property
     def unfinished(self) -> Problem | None:

@@ -29,8 +29,12 @@ def print_verdict(
     cluster: Cluster, console: Console, release: Release, problems: Sequence[str], exceptions: Sequence[str] = ()
 ) -> None:
     """Print the lasting warnings, and then the problems. `exceptions` name faults that do not fail the command."""
+    for label, warning in find_omissions(cluster, release):
+        console.warn_if_new(warning, label)
     for warning in _find_shortcomings(cluster, release):
         console.warn_once(_with_options(console, warning))
+    if known := console.repetitions.describe():
+        console.note(known)
     if release.missing_workers:
         exceptions = [*exceptions, "the tasks that no worker runs"]
     if problems:
@@ -42,14 +46,17 @@ def print_verdict(
         console.note("Healthy.")
 
 
-def _find_shortcomings(cluster: Cluster, release: Release) -> Iterator[str]:
+def find_omissions(cluster: Cluster, release: Release) -> Iterator[tuple[str, str]]:
+    """Yield the label and the warning for each protection that the owner has not set up."""
     if release.has_backup is False:
-        yield 'The site has no backup, so its data is lost with its machines. Set LITEFS["BACKUP"], and deploy.'
+        fix = 'Set LITEFS["BACKUP"], and deploy.'
+        yield "no backup", f"The site has no backup, so its data is lost with its machines. {fix}"
     if release.has_alerts is False:
-        yield (
-            "The site sends no alerts, so you may not notice a failure. Set LITEFS_ALERT_URLS in "
-            f"{cluster.deploy.env_file}, and deploy."
-        )
+        fix = f"Set LITEFS_ALERT_URLS in {cluster.deploy.env_file}, and deploy."
+        yield "no alerts", f"The site sends no alerts, so you may not notice a failure. {fix}"
+
+
+def _find_shortcomings(cluster: Cluster, release: Release) -> Iterator[str]:
     for command in release.missing_workers:
         yield f'No worker runs the site\'s tasks. Add "{command}" to LITEFS_DEPLOY["WORKERS"], and deploy.'
     if any(machine.facts.is_too_old for machine in cluster.machines):

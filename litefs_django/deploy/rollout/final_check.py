@@ -10,7 +10,7 @@ from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.diagnosis import find_problems
 from litefs_django.deploy.machines.dns_status import wait_for_records
 from litefs_django.deploy.machines.machine import Machine, names
-from litefs_django.deploy.machines.verdict import describe_release, print_verdict
+from litefs_django.deploy.machines.verdict import describe_release, find_omissions, print_verdict
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.rollout import written_files
 from litefs_django.deploy.rollout.dns_setup import DnsSetup
@@ -48,6 +48,9 @@ def finish(cluster: Cluster, console: Console, release: Release, dns: DnsSetup |
             wait_for_records(cluster, dns.changed_addresses if dns else ())
         # The visit must not find static files in a release that is about to be removed.
         written_files.clean(cluster, console)
+        # The verdict prints these, after the last write to the machines.
+        for _, warning in find_omissions(cluster, release):
+            console.repetitions.remember(warning)
         cluster.mark_as_done()
         is_new = dns is not None and dns.has_new_domains
         time.sleep(max(0.0, earliest_visit - time.monotonic()))

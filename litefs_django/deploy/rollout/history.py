@@ -68,7 +68,8 @@ class History:
     def _has_target_served(self, *, has_failed: bool) -> bool:
         last = self.last
         # `last` is unfinished if any copy is, but one copy that is done proves that the target has served.
-        if last.is_done or replace(last, is_done=True) in (machine.facts.intent for machine in self._cluster.machines):
+        copies = [machine.facts.intent for machine in self._cluster.machines if machine.facts.intent]
+        if last.is_done or replace(last, is_done=True) in (replace(copy, known=last.known) for copy in copies):
             return True
         return self.is_switched and not has_failed and (last.has_good_target or self._serves(last.target))
 
@@ -96,6 +97,7 @@ class History:
             others=self.others,
             origin=origin or self.last.find_origin(target),
             entries=self.entries[-_MAX_ENTRIES:],
+            known=self.last.known,
             **fields,
         )
         if intent.action == DEPLOY and origin is None:

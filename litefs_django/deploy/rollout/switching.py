@@ -101,9 +101,9 @@ class Switch:
         """
         # Normally the primary is last. But replicas cannot pass their check while it fails to serve the page.
         primary_first = primary_first or not can_forward_page(self._cluster, self.release)
-        machines = reversed(self._running) if primary_first else self._running
-        for machine in machines:
-            with self._console.step(f"Switching {machine.name}"):
+        machines = self._running[::-1] if primary_first else self._running
+        with self._console.step(f"Switching {names(machines)}"):
+            for machine in machines:
                 if needs_health:
                     self._cluster.wait_until_healthy(self._running)
                 is_migrated_replica = machine in migrated and machine is not self._cluster.primary
@@ -164,8 +164,9 @@ class Switch:
             with self._console.step("Restarting all nodes at once, because they must have the same LEASE_TTL"):
                 cluster.each(lambda node: node.change("restart"), changed, may_die=True)
                 self._await(changed)
-            return
-        self._restart_one_by_one(changed)
+        elif changed:
+            with self._console.step(f"Restarting {names(changed)}"):
+                self._restart_one_by_one(changed)
 
     def _restart_one_by_one(self, machines: list[Machine]) -> None:
         cluster = self._cluster
@@ -178,10 +179,9 @@ class Switch:
                     "majority. It keeps its old settings and version. Deploy again when all machines are up."
                 )
                 return
-            with self._console.step(f"Restarting {machine.name}"):
-                cluster.wait_until_healthy(self._running)
-                cluster.each(lambda node: node.change("restart"), [machine], may_die=True)
-                self._await([machine])
+            cluster.wait_until_healthy(self._running)
+            cluster.each(lambda node: node.change("restart"), [machine], may_die=True)
+            self._await([machine])
             machines.remove(machine)
 
     def _add_member(self, machine: Machine) -> None:

@@ -62,11 +62,7 @@ def try_release(cluster: Cluster, console: Console, release: Release) -> Trial:
             raise as_failed_trial(error) from error
         if cluster.primary in found:  # a replica may have received its page from the primary's release
             health.refuse_new_flaws(cluster, release, found[cluster.primary].flaws)
-    for result in found.values():
-        _warn(console, result.untried)
-    if len(cluster.deploy.data_nodes) > 1:
-        for unshared in health.read_unshared(result.unshared for result in found.values()):
-            console.warn_once(unshared.describe(layout.SETTINGS_FILE))
+    _warn_after_trial(cluster, console, list(found.values()))
     if cluster.primary in found and found[cluster.primary].has_later_migrations:
         check_not_older(cluster, console, release, cluster.primary.facts.current)
     migrated = [machine for machine, result in found.items() if result.is_migrated]
@@ -74,6 +70,15 @@ def try_release(cluster: Cluster, console: Console, release: Release) -> Trial:
         return Trial(needs_rehearsal=False, migrated=migrated)
     # A primary that needed no trial serves the release already.
     return Trial(needs_rehearsal=cluster.primary is None or cluster.primary in found, migrated=[])
+
+
+def _warn_after_trial(cluster: Cluster, console: Console, results: Sequence[_TrialResult]) -> None:
+    for result in results:
+        for warning in result.untried:
+            console.warn_if_new(warning)
+    if len(cluster.deploy.data_nodes) > 1:
+        for unshared in health.read_unshared(result.unshared for result in results):
+            console.warn_once(unshared.describe(layout.SETTINGS_FILE))
 
 
 def as_failed_trial(error: DeployError) -> DeployError:

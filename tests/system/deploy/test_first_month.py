@@ -156,7 +156,7 @@ def release_a_migration(project: Project, machines: Machines) -> None:
             machines.run(first, GO)
     assert [json.loads(each.result()[1])["release"] for each in waiting] == [release] * 2
     assert "Only static files are served meanwhile." in deploy.result()
-    assert "(litefs_django.W115)" in deploy.result()  # as in the first deploy
+    assert re.search(r"known warnings \(.*W115", deploy.result())  # from the first deploy
     assert "no read-only server" not in deploy.result()
     assert "a rollback" not in deploy.result()
     assert count_timers(machines, first) == 1
@@ -282,7 +282,12 @@ def restore_a_moment(project: Project, machines: Machines) -> None:
     moment = passed_second()
     change(machines, 4, "passport", "a mistake")
     later_url = upload(machines, "later", 4)
-    project.deploy_healthy("restore", moment, *APPROVAL)
+    project.deploy_healthy("restore", *moment.split(), *APPROVAL)
+    operations = [re.split("  +", line)[1::2] for line in project.deploy("releases").splitlines()[2:]]
+    assert operations == [
+        ["restore", "current"],
+        *([name, "served"] for name in ("replace", "rollback", "deploy", "deploy")),
+    ]
     assert texts(machines, 4) == saved
     wait_for_content(machines, url, "right")
     assert request(machines, 4, later_url)[0] == 404
