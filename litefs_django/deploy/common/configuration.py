@@ -1,5 +1,6 @@
 """The setting LITEFS_DEPLOY. Its values end up in units, Caddy's configuration and commands, so they are checked."""
 
+import json
 import re
 import shlex
 import unicodedata
@@ -23,6 +24,7 @@ class DeploySettings:
     """LITEFS_DEPLOY, with a field for each key. `_KEYS` describes the values."""
 
     domains: list[str]
+    redirects: dict[str, str] = field(default_factory=dict)
     machines: dict[str, str]
     witnesses: list[str] = field(default_factory=list)
     dns: str | None = None
@@ -98,6 +100,10 @@ def _dict_of(is_key: Callable[[object], bool], is_value: Callable[[object], bool
 # The test of each key, and what to write.
 _KEYS: dict[str, tuple[Callable[[object], bool], str]] = {
     "DOMAINS": (_list_of(is_domain), "a list of domain names in lower case, like ['www.example.com']"),
+    "REDIRECTS": (
+        _dict_of(is_domain, is_domain),
+        "domain names in lower case, each with the one that its visitors get, like {'example.com': 'www.example.com'}",
+    ),
     "MACHINES": (
         _dict_of(_matches(_LABEL), _matches(_DESTINATION)),
         "names of lower-case letters, digits and hyphens, each with a destination for ssh, like "
@@ -182,8 +188,26 @@ def parse_deploy_settings(raw: Mapping[str, Any]) -> DeploySettings:
         if not raw.get(key):
             raise DeployError(f'LITEFS_DEPLOY["{key}"] is missing. Write {_KEYS[key][1]}.')
     found = DeploySettings(**{key.lower(): value for key, value in raw.items()})
+    _check_redirects(found)
     _check_conflicts(found)
     return found
+
+
+def _check_redirects(found: DeploySettings) -> None:
+    key = 'LITEFS_DEPLOY["REDIRECTS"]'
+    for source, target in found.redirects.items():
+        if target in found.redirects:
+            raise DeployError(
+                f"{key}: {target} redirects, too. Let {source} redirect to a domain that serves the site."
+            )
+    # The checks and the links use the first domain, and each one needs a certificate.
+    named = dict.fromkeys([*found.domains, *found.redirects.values(), *found.redirects])
+    domains = sorted(named, key=lambda domain: domain in found.redirects)
+    if set(domains) != set(found.domains) or domains[0] != found.domains[0]:
+        raise DeployError(
+            f'{key}: "DOMAINS" must have each of these domains, and its first one must not redirect. Write '
+            f'"DOMAINS": {json.dumps(domains)}.'
+        )
 
 
 def _check_conflicts(found: DeploySettings) -> None:

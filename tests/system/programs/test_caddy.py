@@ -63,7 +63,7 @@ class Server(BaseHTTPRequestHandler):
 def write_files(directory: Path, server: str, *, has_peers: bool, shared_static: Sequence[str] = ()) -> list[int]:
     """Return the ports for visitors, with and without TLS, and those for nodes, of this machine and of its peer."""
     public, plain, own, other = ports = free_ports(4)
-    identity = issue_for_https("web1", ("secret",), "localhost", "site.test")
+    identity = issue_for_https("web1", ("secret",), "localhost", "site.test", "old.test")
     files = {name: name for name in IS_IMMUTABLE} | {
         "litefs-node.pem": identity.key_and_certificate,
         "litefs-authority.pem": identity.authorities,
@@ -75,7 +75,8 @@ def write_files(directory: Path, server: str, *, has_peers: bool, shared_static:
         (directory / name).write_text(text)
     values = {
         "site": {"static_prefix": "/static/", "extras": ["prometheus"]},
-        "deploy": {"domains": ["site.test"], "private_proxies": [PROXY], "trusted_proxies": [PROXY, "2001:db8::/64"]},
+        "deploy": {"domains": ["site.test", "old.test"], "redirects": {"old.test": "site.test"}}
+        | {"private_proxies": [PROXY], "trusted_proxies": [PROXY, "2001:db8::/64"]},
         "layout": vars(layout)
         | {"PROXY_PORT": own, "PUBLIC_PORT": public, "HOST_SUFFIX": "", "PAUSED": directory / "p"}
         | {"HOLD_VISITORS": directory / "leaving", "READY_SECONDS": directory / "seconds"},
@@ -89,7 +90,8 @@ def write_files(directory: Path, server: str, *, has_peers: bool, shared_static:
         "admin unix//var/lib/caddy/admin.socket": "admin off\ndefault_bind 127.0.0.1",
         "disable_redirects": "off",
         "health_checker.active": "nothing",  # the log shows when Caddy has checked the nodes
-        "https://site.test": f"https://site.test:{public}",
+        "https://site.test ": f"https://site.test:{public} ",
+        "https://old.test ": f"https://old.test:{public} ",
         "servers :80 ": f"servers :{plain} ",
         "servers :": "servers 127.0.0.1:",
         "http://:80": f"http://:{plain}",
@@ -132,7 +134,7 @@ def program() -> str:
 
 @pytest.fixture(params=["alone", "short way", "long way"])
 def get(request: pytest.FixtureRequest, program: str, tmp_path: Path) -> Iterator[Get]:
-    """Returns the status, Cache-Control and the body."""
+    """Returns the status, Cache-Control, and the body or the target of a redirect."""
 
     def get(path: str, host: str = "site.test", source: str = "127.0.0.1", **headers: str) -> tuple[int, str, str]:
         context = ssl.create_default_context(cafile=tmp_path / "litefs-authority.pem")
@@ -145,7 +147,8 @@ def get(request: pytest.FixtureRequest, program: str, tmp_path: Path) -> Iterato
             headers = {name.replace("_", "-"): value for name, value in headers.items()}
             connection.request("GET", path.replace(" ", "%20"), headers=headers)
             with connection.getresponse() as response:
-                return response.status, response.getheader("Cache-Control", ""), response.read().decode()
+                text = response.getheader("Location") or response.read().decode()
+                return response.status, response.getheader("Cache-Control", ""), text
         return 0, "", ""
 
     log = tmp_path / "log"
@@ -168,6 +171,7 @@ def test_templates(get: Get, tmp_path: Path) -> None:
     check_host_and_static_files(get)
     assert get("/static/charts/a.png") == (200, "", "site.test")
     check_proxies(get)
+    check_redirects(get)
     check_own_urls(get, tmp_path / "p")
 
 
@@ -182,6 +186,14 @@ def check_proxies(get: Get) -> None:
     assert get("http://site.test/litefs/readiness", source=PROXY, **proxied)[0] == 404
     assert get("http://site.test/", source=PROXY, X_Forwarded_Proto="http")[0] == 308
     assert get("http://site.test/", **proxied) == (508, "", f"This site would redirect in a loop. {PROXY_FIX}")
+
+
+def check_redirects(get: Get) -> None:
+    for path in ("/", "/a%2Fb/%C3%A4?c=d&e=%20", "//other.test/", "/static/css/a.css"):
+        assert get(path, "old.test") == (308, "", f"https://site.test{path}")
+    assert get("http://old.test/a", "old.test", PROXY, X_Forwarded_Proto="https")[2] == "https://site.test/a"
+    assert get("/litefs/serving", "old.test") == (200, "", "old.test")
+    assert get("/litefs/readiness", "old.test")[0] == 404
 
 
 def check_own_urls(get: Get, paused: Path) -> None:
