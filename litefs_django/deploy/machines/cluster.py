@@ -229,7 +229,8 @@ class Cluster:
         """End the operation. The warnings of a deploy are known from now on."""
         intent = self.intent
         assert intent is not None
-        known = sorted(self._console.repetitions.seen) if intent.action == DEPLOY else intent.known
+        is_deploy = intent.action == DEPLOY and intent.began_at is not None
+        known = sorted(self._console.repetitions.seen) if is_deploy else intent.known
         self.store_intent(replace(intent, is_done=True, known=known))
 
     @property

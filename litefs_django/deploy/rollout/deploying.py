@@ -14,6 +14,8 @@ def deploy(rollout: Rollout) -> None:
     cluster = rollout.cluster
     rollout.check_data_is_settled()
     rollout.install()
+    must_stop_all = upgrading.must_stop_all(cluster)
+    upgrading.stop_left_behind(cluster, rollout.console, rollout.release)
 
     if not rollout.deployed:
         _start_new_cluster(rollout)
@@ -23,7 +25,7 @@ def deploy(rollout: Rollout) -> None:
             _rebuild(rollout)
         else:
             _deploy_first(rollout, has_tables=has_tables)
-    elif upgrading.must_stop_all(cluster):
+    elif must_stop_all:
         _upgrade(rollout)
     elif cluster.primary is None:
         _repair(rollout)

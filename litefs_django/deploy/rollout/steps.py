@@ -72,12 +72,10 @@ class Rollout:
             self.console.insist(problem, "Deploy nevertheless")
 
     def install(self) -> None:
-        """Put the release on the machines, and stop the nodes that have missed an upgrade."""
         if self.is_new_site and not self.deployed:
             rebuilding.mark_as_new_site(self.cluster)
         installing.install(self.cluster, self.console, self.release, self.archive)
         written_files.check_hidden(self.cluster, self.console, self.release, self.site.project)
-        upgrading.stop_left_behind(self.cluster, self.console, self.release)
 
     def try_release(self, *, moves_uploads: bool = False) -> Trial:
         return trying.try_release(self.cluster, self.console, self._to_try(moves_uploads=moves_uploads))

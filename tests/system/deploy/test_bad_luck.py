@@ -350,7 +350,7 @@ def kill_a_deploy(project: Project, machines: Machines) -> None:
     release = project.next_release()
     with visitors(machines, *ALL) as visits:
         with project.start("litefs_deploy", "--noinput") as process:
-            next(line for line in process.stdout if line.startswith("Packing"))
+            next(line for line in process.stdout if line.startswith("Checking"))
             process.send_signal(signal.SIGSTOP)
             try:
                 assert "web1 is locked by " in project.deploy(code=1)
