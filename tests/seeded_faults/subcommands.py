@@ -13,8 +13,8 @@ FAULTS = [
     Fault(
         name="a deploy removes a commit without a question",
         breaks="deploy",
-        right="if not git.contains(root, running.commit):",
-        wrong="if False:",
+        right="not git.contains(root, running.commit)",
+        wrong="False",
         test="tests/unit/deploy/commands/test_older_checkout.py::test_commits",
     ),
     Fault(

@@ -277,9 +277,7 @@ class _Removal:
         return release
 
     def _switch(self, release: Release, action: str, names: Sequence[str] = ()) -> None:
-        history = self._history
-        origin = history.last.find_origin(history.deployed)  # the copy without the machines has another id
-        intent = history.plan(release.id, self._previous, origin=origin, action=action, values=names)
+        intent = self._history.plan(release.id, self._previous, action=action, values=names)
         switch = Switch(self._cluster, self._console, release, intent)
         switch.begin()
         if switch.is_needed:

@@ -26,7 +26,8 @@ class Origin:
 
     commit: str = ""  # "" without git
     has_changes: bool = False  # True if the files differed from that commit
-    changed: Sequence[str] = ()  # the first few tracked ones of these
+    changed: Sequence[str] = ()  # the first few of these that git tracks
+    added: Sequence[str] = ()  # the first few that it does not
 
 
 class Outcome(StrEnum):
@@ -65,7 +66,7 @@ class Intent:
     copy: str = ""  # the directory with the databases from before a rollback
     copied_on: Sequence[str] = ()  # the machines that have been the primary in that rollback
     is_done: bool = False
-    origin: Origin | None = None  # of the target; None if only its manifest has one
+    origin: Origin | None = None  # of the target; None until a switch has looked it up
     began_at: int | None = None  # a Unix time; None if the operation gets no entry
     entries: Sequence[Entry] = ()  # of the operations before this one, oldest first
     known: Sequence[str] = ()  # the digests of the last deploy's warnings (repetitions.py)

@@ -201,7 +201,8 @@ class Cluster:
 
     def origin_of(self, release: Release) -> Origin:
         """Return the last checkout that has deployed this release, or else the one that has packed it."""
-        found = self.intent.find_origin(release.id) if self.intent else None
+        intent = self.intent
+        found = intent and (intent.find_origin(release.id) or intent.find_origin(release.reduced_from))
         return found or Origin(commit=release.commit, has_changes=release.has_uncommitted_changes)
 
     @property

@@ -21,6 +21,7 @@ class Commit(NamedTuple):
     hash: str = ""
     changed: Sequence[str] = ()  # tracked ones
     added: Sequence[str] = ()  # untracked ones
+    deleted: Sequence[str] = ()
 
 
 def find_commit(root: Path, shipped: Collection[Path]) -> Commit:
@@ -36,8 +37,12 @@ def find_commit(root: Path, shipped: Collection[Path]) -> Commit:
         return Commit()
     # git names a repository inside the project instead of its files.
     covered = {each for path in shipped for each in (path, *path.parents)}
-    changed = [name for name in changed if root / name in covered or not os.path.lexists(root / name)]
-    return Commit(head, changed, sorted(path.relative_to(root).as_posix() for path in untracked & covered))
+    return Commit(
+        head,
+        changed=[name for name in changed if root / name in covered],
+        added=sorted(path.relative_to(root).as_posix() for path in untracked & covered),
+        deleted=[name for name in changed if not os.path.lexists(root / name)],
+    )
 
 
 def list_changed(root: Path, commit: str) -> list[str]:
@@ -52,6 +57,15 @@ def contains(root: Path, commit: str) -> bool:
     except subprocess.CalledProcessError:  # also if the repository has never fetched it
         return False
     return True
+
+
+def has_changes_of(root: Path, commit: str) -> bool:
+    """Return True if merging this commit would not change HEAD, as after a rebase or a squash."""
+    try:
+        merged = _git(root, "merge-tree", "--write-tree", "HEAD", commit)
+    except subprocess.CalledProcessError:  # a conflict, an unknown commit, or a git before 2.38
+        return False
+    return merged == _git(root, "rev-parse", "HEAD^{tree}")
 
 
 def is_shallow(root: Path) -> bool:

@@ -27,6 +27,7 @@ def copy_without_machines(archive: Path, target: Path, names: Collection[str]) -
     readers = [name for name in old.readers if name not in names]
     fingerprint = digest(old.fingerprint, nodes)
     fields = {"id": digest(old.id, nodes), "fingerprint": fingerprint, "nodes": nodes, "readers": readers}
+    fields["reduced_from"] = old.id
     defined: set[str] = set()
     with tarfile.open(archive) as source, tarfile.open(target, "w:gz", compresslevel=3) as tar:
         for entry in source:

@@ -63,6 +63,7 @@ class Release:
     has_backup: bool | None = None  # None if the release does not say
     has_alerts: bool | None = None
     missing_workers: Sequence[str] = ()  # the commands that its task queues need, and `workers` lacks
+    reduced_from: str = ""  # the release of which this is a copy without some machines
     # These are not part of the id, so a new commit of the same files is the same release.
     commit: str = ""
     has_uncommitted_changes: bool = False

@@ -81,7 +81,7 @@ class Switch:
             generation = cluster.next_generation() + 1
         else:
             generation = cluster.next_generation()
-        self._intent = replace(intent, generation=generation)
+        self._intent = replace(intent, generation=generation, origin=intent.origin or cluster.origin_of(release))
 
     def begin(self) -> None:
         """Store the intent, and give each machine the release's configuration."""

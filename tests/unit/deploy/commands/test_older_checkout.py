@@ -39,6 +39,15 @@ def test_commits(root: Path) -> None:
         assert "which this checkout lacks" in describe_lack(directory, running)
 
 
+def test_a_squashed_hotfix(root: Path) -> None:
+    first, hotfix = commit(root, "first"), commit(root, "hotfix")
+    git(root, "checkout", first.commit)
+    commit(root, "other work", "models.py")
+    assert describe_lack(root, hotfix)
+    commit(root, "hotfix")
+    assert describe_lack(root, hotfix) == ""
+
+
 def test_a_shallow_clone_is_not_called_older(root: Path) -> None:
     first, second = commit(root, "first"), commit(root, "second")
     clone = root.with_name("job")
@@ -68,6 +77,17 @@ def test_a_hotfix_that_was_not_committed(root: Path) -> None:
     assert "uncommitted changes of views.py" in describe_lack(root, running)
     commit(root, "hotfix")
     assert describe_lack(root, running) == ""
+
+
+def test_a_new_file_that_was_not_committed(root: Path) -> None:
+    commit(root, "", "db.sqlite3")
+    (root / "db.sqlite3").unlink()
+    (root / "base.html").touch()
+    running = as_origin(find_commit(root, [root / "base.html"]))
+    git(root, "checkout", "db.sqlite3")
+    assert describe_lack(root, running) == ""
+    (root / "base.html").unlink()
+    assert "uncommitted changes of base.html," in describe_lack(root, running)
 
 
 @pytest.mark.slow

@@ -86,6 +86,13 @@ def test_the_list_survives_changes_of_the_machines(owner: Owner) -> None:
     ]
 
 
+def test_a_rollback_keeps_the_commit(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
+    """After a removal, its release gets another id. One from before the list has only its manifest."""
+    with_manifest(monkeypatch, commit="1" * 40)
+    assert listed(owner, prepare(owner, 4, "N", "B", "remove web4", "rollback"))[0] == "rollback N current nnnnnnn"
+    assert listed(owner, prepare(owner, 3, "N", "rollback"))[0] == "rollback A current 1111111"
+
+
 def test_the_list_is_bounded(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("litefs_django.deploy.rollout.history._MAX_ENTRIES", 2)
     world = World(1)

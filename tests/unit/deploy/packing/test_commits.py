@@ -26,11 +26,11 @@ def test_changes(tmp_path: Path) -> None:
     (tmp_path / "outside").write_text("changed")
     (root / "new").touch()
     (root / "db.sqlite3").write_text("changed")
-    assert find_commit(root, [code]) == Commit(head, [], [])
+    assert find_commit(root, [code]) == Commit(head, [], [], [])
     code.write_text("changed")
-    assert find_commit(root, [code, root / "new"]) == Commit(head, ["views.py"], ["new"])
+    assert find_commit(root, [code, root / "new"]) == Commit(head, ["views.py"], ["new"], [])
     code.unlink()
-    assert find_commit(root, []) == Commit(head, ["views.py"], [])
+    assert find_commit(root, []) == Commit(head, [], [], ["views.py"])
 
 
 def test_without_a_commit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
