@@ -156,7 +156,7 @@ def release_a_migration(project: Project, machines: Machines) -> None:
             machines.run(first, GO)
     assert [json.loads(each.result()[1])["release"] for each in waiting] == [release] * 2
     assert "Only static files are served meanwhile." in deploy.result()
-    assert re.search(r"known warnings \(.*W115", deploy.result())  # from the first deploy
+    assert re.search(r"known warning \(W115\)", deploy.result())  # from the first deploy
     assert "no read-only server" not in deploy.result()
     assert "a rollback" not in deploy.result()
     assert count_timers(machines, first) == 1
