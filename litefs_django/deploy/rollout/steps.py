@@ -277,7 +277,7 @@ class Rollout:
         copy.complete()
 
     def _switch(self, switch: Switch, migrations: Migrations | None, trial: Trial, copy: MigrationCopy) -> None:
-        """Switch all machines at once if the old release must not write meanwhile, and otherwise one by one."""
+        """Switch the machines one by one, or together if the migrations need a hold."""
         if migrations is not None and migrations.needs_hold:
             self.cluster.wait_until_healthy(self.cluster.running)
             switch.together("Migrating and switching, while requests wait", copy.mark, aliases=migrations.aliases)
