@@ -78,6 +78,7 @@ class FakeCluster:
 def cluster() -> Iterator[FakeCluster]:
     cluster = FakeCluster()
     yield cluster
+    cluster.own_events._loop.stop()  # it would keep connecting to the port, which a later test may get
     cluster.replica.close()
 
 
