@@ -6,6 +6,7 @@ from pathlib import Path
 
 from litefs_django.db.backends.sqlite3.base import DatabaseWrapper
 from litefs_django.system.file_lock import FileLock, commit_lock_path, writer_lock_path
+from litefs_django.system.waiting import wait_for
 from tests.support.machine import wait_until
 
 
@@ -28,8 +29,9 @@ def commit_lock(connection: DatabaseWrapper) -> Path:
 
 
 def is_free(path: Path) -> bool:
+    """The supervisor and the watcher take a free lock for a moment, so one attempt may fail."""
     with closing(FileLock(path)) as lock:
-        return lock.acquire(0)
+        return wait_for(lambda: lock.acquire(0), 0.5, pause=0.01)
 
 
 def assert_free(connection: DatabaseWrapper) -> None:
