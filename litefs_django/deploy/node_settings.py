@@ -12,6 +12,8 @@ from django.conf import global_settings
 from django.core.exceptions import ImproperlyConfigured
 
 from litefs_django.deploy import layout, pausing, read_only
+from litefs_django.deploy.layout import SiteLayout
+from litefs_django.deploy.this_site import here
 
 ENGINE = "litefs_django.db.backends.sqlite3"
 SHARED_STORAGE = "litefs_django.files.shared_storage.SharedStorage"
@@ -38,7 +40,7 @@ if "LITEFS_DEPLOYED" in os.environ:
     pausing.pause_at_connections()
     _release = Path(os.environ.get("LITEFS_STATIC_ROOT", "")).parent
     if os.path.exists(_release / layout.READ_ONLY):
-        read_only.watch_machine(_release, layout.STATE)
+        read_only.watch_machine(_release, here.STATE)
 
 
 def configure_machine(settings: dict[str, Any], *, databases: Mapping[str, str], uploads: str | None = None) -> None:
@@ -56,12 +58,16 @@ def configure_machine(settings: dict[str, Any], *, databases: Mapping[str, str],
             "own, the next deploy then moves its uploads into a shared MEDIA_ROOT. Each URL stays valid."
         )
     deploy = settings["LITEFS_DEPLOY"]
+    place = [deploy.get("SITE", layout.FIRST_SITE), deploy.get("PORT", layout.NODE_PORTS[0])]
+    # litefs_deploy names an invalid value, once the settings have loaded.
+    site = SiteLayout(*place) if isinstance(place[1], int) else SiteLayout()
     configure_node(settings, databases, shares_media=uploads == "directory" or _has_django_storage(settings))
     settings |= HTTPS | {
         "SECRET_KEY": os.environ["SECRET_KEY"],
         "ALLOWED_HOSTS": deploy["DOMAINS"],
         "STATIC_ROOT": like(settings.get("STATIC_ROOT"), os.environ["LITEFS_STATIC_ROOT"]),
         layout.SETTINGS_VERSION: 2,
+        layout.SETTINGS_PLACE: place,
     }
     litefs = settings["LITEFS"]
     litefs.setdefault("DRAIN_TIME", 2)
@@ -69,15 +75,16 @@ def configure_machine(settings: dict[str, Any], *, databases: Mapping[str, str],
         "BIND_ADDRESS": "0.0.0.0",
         "NODES": {
             name: {
-                "ADDRESS": f"{name}{layout.HOST_SUFFIX}",
-                "URL": f"https://{name}{layout.HOST_SUFFIX}:{layout.PROXY_PORT}",
+                "ADDRESS": f"{name}{site.HOST_SUFFIX}",
+                "URL": f"https://{site.proxy_address(name)}",
+                "RELAY_PORT": site.RELAY_PORT,
                 "WITNESS": name in deploy.get("WITNESSES", ()),
             }
             for name in deploy["MACHINES"]
         },
-        "MOUNT_PATH": f"{layout.STATE}/databases",
-        "DATA_PATH": f"{layout.STATE}/litefs",
-        "RUN_PATH": f"{layout.RUN}/litefs",
+        "MOUNT_PATH": f"{site.STATE}/databases",
+        "DATA_PATH": f"{site.STATE}/litefs",
+        "RUN_PATH": str(site.LITEFS_RUN),
         "ALERTS": _alerts(litefs.get("ALERTS") or {}),
     }
     # A machine that has missed a deploy must not become the primary. templates/start sets the variable.

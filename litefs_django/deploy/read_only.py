@@ -19,6 +19,7 @@ from typing import Any
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.fix import Fix
 from litefs_django.deploy.isolation import real_paths
+from litefs_django.deploy.this_site import here
 
 _CODE_SUFFIXES = {".py", ".html", ".css", ".js"}
 _DATABASE = re.compile(r"\.(sqlite3?|db)(-\w+)?$")
@@ -119,7 +120,7 @@ def protect_copy(root: Path, writable: Iterable[Path]) -> None:
 def watch_machine(directory: Path, home: Path) -> None:
     """Explain the writes that the kernel refuses in the release `directory`, and refuse new files in `home`."""
     release = _Release(directory / "site", ())
-    watched = (f"{directory}/site/", f"{layout.CURRENT}/")
+    watched = (f"{directory}/site/", f"{here.CURRENT}/")
 
     def is_watched(path: str) -> bool:  # to resolve another path could cost requests to a mount
         return path.startswith(watched) or os.path.dirname(path) == str(home)

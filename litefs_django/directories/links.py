@@ -17,7 +17,7 @@ _ROOT = "\0"  # no real target has this character
 _MAX_LINKS = 40  # as in Linux
 
 # The directories that a deploy replaces, and the path that leads to the newest of each (deploy/layout.py).
-DEPLOYED = "/srv/litefs-site"
+DEPLOYED = f"/srv/litefs-{os.environ.get('LITEFS_SITE', 'site')}"
 _SUCCESSORS = {
     r"releases/[^/]+": "current",
     r"venvs/[^/]+/lib/python[^/]+": f"current/venv/lib/python3.{sys.version_info.minor}",
@@ -63,8 +63,9 @@ def for_mount(stored: bytes, root: Path) -> str:
     if target.startswith(_ROOT):
         return f"{root}{target.removeprefix(_ROOT)}"
     for pattern, successor in _SUCCESSORS.items():
-        found = re.match(f"{re.escape(DEPLOYED)}/{pattern}", target)
-        if found and not os.path.exists(found[0]):
+        found = re.match(f"({re.escape(DEPLOYED)}|/srv/litefs-[a-z0-9]+)/{pattern}", target)
+        # A copy of another site's data, as on staging, has links into that site.
+        if found and (found[1] != DEPLOYED or not os.path.exists(found[0])):
             return f"{DEPLOYED}/{successor}{target[found.end() :]}"
     return target
 

@@ -9,11 +9,11 @@ import re
 import subprocess
 from pathlib import Path
 
+from litefs_django.deploy.machines.machine import SCRIPT
 from litefs_django.litefs.install.build import ARCHITECTURES, find_go, go_environment
-from tests.support.machine import ROOT, built_once
+from tests.support.machine import built_once
 
-MACHINE_SCRIPT = ROOT / "litefs_django/deploy/as_root/machine.sh"
-CADDY_VERSION: str = re.findall(r"^CADDY_VERSION=(\S+)", MACHINE_SCRIPT.read_text(), re.MULTILINE)[0]
+CADDY_VERSION: str = re.findall(r"^CADDY_VERSION=(\S+)", SCRIPT, re.MULTILINE)[0]
 _MODULE = "github.com/caddyserver/caddy/v2"
 
 

@@ -1,5 +1,6 @@
-# What litefs_deploy does on a machine, as root. machine.py sends this file to bash, followed by one call.
-# Each function can be interrupted, and can run again. Root runs no file that the site's user can change.
+# What litefs_deploy does for a site on a machine, as root. machine.py sends the scripts of this directory to bash,
+# followed by one call. Each function can be interrupted, and can run again. Root runs no file that a site's user can
+# change.
 # shellcheck shell=bash
 set -euo pipefail
 export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin LC_ALL=C.UTF-8
@@ -7,21 +8,31 @@ export DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1
 umask 022
 cd /
 
-SITE=/srv/litefs-site
-CONFIG=/etc/litefs-site
-STATE=/var/lib/litefs-site
-RUN=/run/litefs-site
-DEPLOY=/run/litefs-deploy
-DNS=/srv/litefs-dns
-CADDY=/var/lib/caddy/.local/share/caddy
-CADDY_VERSION=2.11.9 # the tests run this one; machines also take the later ones of its minor version
-CADDY_REPOSITORY=https://dl.cloudsmith.io/public/caddy/stable
-CADDY_KEY=/etc/apt/keyrings/litefs-caddy.asc
-CADDY_PINS=/etc/apt/preferences.d/litefs-caddy
 UNITS=/etc/systemd/system
 ZONES=/usr/share/zoneinfo
-SOCKET=/run/litefs-site.socket
-TEMPORARY=("$STATE"/{download,exported,imported,rehearsal,restored})
+
+# choose_site NAME: sets the names that layout.py has, too.
+choose_site() {
+    SITE_NAME=$1
+    SUFFIX=-$1
+    [ "$1" != site ] || SUFFIX=''
+    SITE_USER=litefs-$1
+    UNIT=litefs-$1
+    SITE=/srv/litefs-$1
+    CONFIG=/etc/litefs-$1
+    STATE=/var/lib/litefs-$1
+    RUN=/run/litefs-$1
+    SOCKET=/run/litefs-$1.socket
+    DEPLOY=/run/litefs-deploy$SUFFIX
+    DNS_USER=litefs-dns$SUFFIX
+    DNS=/srv/litefs-dns$SUFFIX
+    PUBLIC=/etc/caddy/public$SUFFIX.Caddyfile
+    NODE_CERTIFICATE=/etc/caddy/litefs-node$SUFFIX.pem
+    AUTHORITY=/etc/caddy/litefs-authority$SUFFIX.pem
+    REQUEST_LOG=/var/log/caddy/litefs-$1.log
+    TEMPORARY=("$STATE"/{download,exported,imported,rehearsal,restored})
+}
+choose_site "${LITEFS_SITE:-site}"
 
 fail() { echo "$*" >&2; exit 1; }
 # Prints a text file, if it exists. A deploy reads hundreds of them, so this starts no program.
@@ -30,11 +41,13 @@ content() {
     mapfile -d '' parts 2> /dev/null < "$1" || true
     printf %s "${parts[@]}"
 }
+# The site's user owns some links, and must not add a line to the facts.
 link_name() {
     local target
     target=$(readlink "$1") || true
     target=${target%/}
-    echo "${target##*/}"
+    target=${target##*/}
+    echo "${target//[^a-zA-Z0-9._-]/}"
 }
 # Prints the output only after an error. So a lost connection does not end the command.
 quietly() { local output; output=$("$@" 2>&1 < /dev/null) || fail "$(tail -n 60 <<< "$output")"; }
@@ -46,14 +59,28 @@ write() {
     sync --data "${1%/*}"
 }
 # Stores what other programs have written. A plain sync would also wait for LiteFS's mount, and for a backup's NFS.
+sync_system() { sync --file-system /etc /usr /var/lib; }
 sync_disks() { sync --file-system /etc /usr /var/lib "$SITE" "$STATE"; }
 # The mv of uutils does not replace a link to a directory.
 replace_link() { ln -sfn "$1" "$2.new"; /usr/bin/python3 -ISc 'import os, sys; os.replace(*sys.argv[1:])' "$2.new" "$2"; }
-set_link() { if [ -n "$2" ]; then replace_link "releases/$2" "$SITE/$1"; else rm -f "$SITE/$1"; fi; }
-as_site() { setpriv --reuid=litefs-site --regid=litefs-site --clear-groups "$@"; }
+# set_link NAME ID. Caddy has its own links (`publish_static`).
+set_link() {
+    local link
+    for link in "$SITE/published/$1" "$SITE/$1"; do
+        if [ -n "$2" ]; then replace_link "releases/$2" "$link"; else rm -f "$link"; fi
+    done
+}
+as_site() { setpriv --reuid="$SITE_USER" --regid="$SITE_USER" --clear-groups "$@"; }
 as_caddy() { setpriv --reuid=caddy --regid=caddy --init-groups "$@"; }
 # shellcheck disable=SC1091 # the file exists only on the machines
 node_name() { (. "$CONFIG/secrets"; echo "$NODE"); }
+
+# update SOURCE TARGET [MARKER [OPTIONS OF INSTALL]]: creates the file MARKER before it changes TARGET.
+update() {
+    local text
+    text=$(cat -- "$1")
+    [ "$text" = "$(content "$2")" ] || { [ $# = 2 ] || touch "$3"; write "$2" "${@:4}" <<< "$text"; }
+}
 
 # Locks
 
@@ -82,7 +109,7 @@ unlock() {
 
 reset_lock() {
     flock 8
-    rm -f "$DEPLOY"/{token,migrated}
+    rm -f "$DEPLOY"/{token,migrated,candidate,environment}
     end_hold
 } 8>> "$DEPLOY/step"
 
@@ -91,6 +118,7 @@ locked() {
     # shellcheck disable=SC2015 # the failure of any step counts as a lost lock
     [ -d "$DEPLOY" ] && receive_input && exec 8>> "$DEPLOY/step" && flock 8 && [ "$(content "$DEPLOY/token")" = "$1" ] ||
         { echo "The connection was lost for a while." >&2; exit 255; }
+    [ ! -e "$DEPLOY/candidate" ] || { read -r LITEFS_CANDIDATE < "$DEPLOY/candidate"; export LITEFS_CANDIDATE; }
     (exec 8>&-; "${@:2}") # a process that stays behind must not keep the lock
 }
 
@@ -123,24 +151,49 @@ facts() {
     echo "listeners=$(ss -Hltnp 2> /dev/null | LC_ALL=C sed -nE 's/^(\S+\s+){3}\S*:([0-9]+)\s[^"]*("([^" ]*)[^"]*")?.*/\2:\4/p' | tr '\n' ' ')"
     [ ! -e "$STATE/litefs" ] || echo "data=yes"
     [ ! -e "$CONFIG/secrets" ] || sed 's/^export //' "$CONFIG/secrets"
-    [[ ! -e $CONFIG/dns.json && ! -e $DNS ]] || echo "dns=yes"
-    [ ! -e /etc/caddy/litefs-authority.pem ] || echo "certificates=yes"
-    file_fact domains "$CONFIG/domains"
-    echo "hosts=$(content "$CONFIG/hosts" | tr '\n' ' ')"
+    environment_facts
+    [ ! -e "$AUTHORITY" ] || echo "certificates=yes"
     file_fact retired "$CONFIG/retired"
     [ ! -e "$DEPLOY/token" ] || echo "is_locked=yes"
     echo "litefs=$(cd "$SITE" 2> /dev/null && echo litefs-*/litefs)"
     file_fact next_secret "$CONFIG/next_secret"
     file_fact boot /proc/sys/kernel/random/boot_id
     [ ! -e /run/reboot-required ] || echo "needs_reboot=yes"
-    [ ! -e "$CONFIG/update_failed" ] || echo "failed_update=yes"
-    [ ! -e "$UNITS/litefs-site.socket" ] || has_good_caddy || echo "old_caddy=yes"
-    release_facts
+    [ ! -e "$SHARED/update_failed" ] || echo "failed_update=yes"
+    ! has_visitors || has_good_caddy || echo "old_caddy=yes"
+    public_facts
+    neighbour_facts
+    echo "deleted=$(content "$SHARED/deleted" | tr '\n' ' ')"
+    file_fact intent "$SITE/intent.json"
+    echo "server=$(from_site "$RUN/server")"
+}
+
+# Those that the commands of the other sites get, too.
+public_facts() {
+    file_fact domains "$CONFIG/domains"
+    file_fact port "$CONFIG/port"
+    echo "hosts=$(content "$CONFIG/hosts" | tr '\n' ' ')"
+    [[ ! -e $CONFIG/dns.json && ! -e $DNS ]] || echo "dns=yes"
+    [ ! -e "$CONFIG/off" ] || echo "off=yes"
+    file_fact need "$CONFIG/need"
     file_fact last_served "$SITE/unswitched"
     file_fact generation "$SITE/generation"
-    file_fact intent "$SITE/intent.json"
-    echo "service=$(systemctl is-active litefs-site 2> /dev/null)"
-    echo "server=$(from_site "$RUN/server")"
+    release_facts
+    echo "service=$(systemctl is-active "$UNIT" 2> /dev/null)"
+}
+
+# Up to machine format 15, the variables are in the release.
+environment_facts() {
+    local file=$CONFIG/environment
+    [ -e "$file" ] || file=$SITE/current/environment
+    [ ! -e "$file" ] || echo "environment=$(base64 --wrap=0 "$file")"
+    ! has_old_variables || echo "old_variables=yes"
+}
+
+# Succeeds if the variables have changed since the start of the node.
+has_old_variables() {
+    local serial
+    read -r _ serial _ 2> /dev/null < "$CONFIG/environment" && [ "$serial" != "$(link_name "$RUN/started_serial")" ]
 }
 
 # Prints the bytes of memory. A container may see more in /proc than it can use.
@@ -185,7 +238,7 @@ kept_copies() {
     find "$STATE"/{before_rollback,before_resync,litefs/replaced,litefs/damaged} "$@" -maxdepth 0 -type d -not -empty \
         -exec du --summarize --bytes {} + 2> /dev/null || true
 }
-has_crashed() { [ "$(systemctl show --property=NRestarts --value litefs-site)" = 0 ] || echo yes; }
+has_crashed() { [ "$(count_restarts)" = 0 ] || echo yes; }
 
 # Reads a file of the site's user with that user's rights: it may be a link.
 from_site() { as_site head -c 100 "$1" 2> /dev/null | tr -cd 'a-z0-9 ' || true; }
@@ -236,15 +289,27 @@ explain_times() {
 release_file() { cat "$SITE/releases/$1/$2"; }
 run() { "$SITE/releases/$1/run" "${@:2}" || return $(($? == 255 ? 1 : $?)); } # ssh uses 255 for a lost connection
 recent_log() {
-    journalctl --quiet --priority=info --output=cat --unit="$1" --lines="$2" --since="@$(cat "$DEPLOY/since")"
+    journalctl --quiet --priority=info --output=cat --unit="$UNIT" --lines="$1" --since="@$(cat "$DEPLOY/since")"
+}
+count_restarts() { systemctl show --property=NRestarts --value "$UNIT"; }
+
+# recent_requests SINCE UNTIL COUNT: prints the last lines of Caddy's log between these Unix times.
+recent_requests() {
+    [ -e "$REQUEST_LOG" ] || return 0
+    # A file that is full gets its time into its name. tail does not read the lines before those that it prints.
+    local file count=$3
+    [ "$2" = "" ] || count=+1
+    for file in "${REQUEST_LOG%.log}"-*.log "$REQUEST_LOG"; do
+        as_caddy tail -n "$count" "$file" 2> /dev/null || true
+    done | awk -F '"ts":' -v since="$1" -v until="${2:-1e12}" '$2 + 0 >= since + 0 && $2 + 0 <= until + 0' | tail -n "$3"
 }
 
 # status ID: prints the JSON of this release's litefs_status. The node answers sooner, if it has the same settings,
-# secret and packages. Witnesses lack the socket.
+# secrets and packages. Witnesses lack the socket.
 status() {
     local started answer
     started=$SITE/releases/$(link_name "$RUN/started")
-    if [[ -S $RUN/status.socket && ! -e $CONFIG/next_secret ]] &&
+    if [[ -S $RUN/status.socket && ! -e $CONFIG/next_secret ]] && ! has_old_variables &&
         cmp -s "$started/fingerprint" "$SITE/releases/$1/fingerprint" &&
         answer=$(as_site curl --disable --silent --max-time 6 --noproxy '*' --unix-socket "$RUN/status.socket" localhost); then
         echo "$answer"
@@ -256,19 +321,19 @@ status() {
 # check_workers ID. The site's user can change the virtual environment, so the program comes from the release's wheel.
 check_workers() {
     local wheels=("$SITE/releases/$1"/litefs_django-*.whl)
-    PYTHONPATH=${wheels[0]}/litefs_django/deploy/as_root /usr/bin/python3 -PS -m worker_check "$SITE/releases/$1"
+    PYTHONPATH=${wheels[0]}/litefs_django/deploy/as_root /usr/bin/python3 -PS -m worker_check "$SITE/releases/$1" "$RUN"
 }
 
 # await_server GENERATION: prints "serving", "failed", "outdated" or "crashing", or nothing after 20 seconds. Without a
 # generation, any state of the server ends the wait.
 await_server() {
     local restarts state
-    restarts=$(systemctl show --property=NRestarts --value litefs-site)
+    restarts=$(count_restarts)
     # shellcheck disable=SC2018 # a state has only ASCII letters
     state=$(as_site bash --norc -c "$(declare -f watch_server); watch_server \"\$@\"" bash "$RUN/server" "$1" | tr -cd a-z)
     if [ -n "$state" ]; then
         echo "$state"
-    elif (($(systemctl show --property=NRestarts --value litefs-site) >= restarts + 2)); then
+    elif (($(count_restarts) >= restarts + 2)); then
         echo crashing
     fi
 }
@@ -301,171 +366,41 @@ status_of() {
 
 # Installing
 
-# claim DOMAINS HOSTS RETIRED < SECRETS
+# claim DOMAINS PORT HOSTS RETIRED < SECRETS
 claim() {
-    id litefs-site &> /dev/null || useradd --system --user-group --home-dir "$STATE" --shell /usr/sbin/nologin litefs-site
-    update - "$CONFIG/domains" <<< "$1"
-    update <(echo "$3") "$CONFIG/retired"
+    exclusively reserve "$1" "$2"
+    update <(echo "$4") "$CONFIG/retired"
     write_secrets
-    update - "$CONFIG/hosts" <<< "$2"
-    install -d -m 700 -o litefs-site -g litefs-site "$STATE"
-    mkdir -p "$SITE"/{releases,venvs,published/litefs}
+    update - "$CONFIG/hosts" <<< "$3"
+    install -d -m 700 -o "$SITE_USER" -g "$SITE_USER" "$STATE"
+    mkdir -p "$SITE"/{releases,venvs,published/{litefs,releases}}
     [ ! -e "$SITE/current" ] || "$SITE/current/add-hosts"
 }
 
-write_secrets() { write "$CONFIG/secrets" -m 640 -g litefs-site; }
+write_secrets() { write "$CONFIG/secrets" -m 640 -g "$SITE_USER"; }
+write_environment() { write "$CONFIG/environment" -m 640 -g "$SITE_USER"; }
+# try_environment ID < VARIABLES: only the steps of this command run the release with these (templates/environment).
+try_environment() { write "$DEPLOY/environment" -m 640 -g "$SITE_USER"; write "$DEPLOY/candidate" <<< "$1"; }
+use_environment() { write_environment; rm -f "$DEPLOY/candidate"; }
 write_next_secret() { write "$CONFIG/next_secret" -m 600; }
 remove_next_secret() { rm -f "$CONFIG/next_secret"; sync --data "$CONFIG"; }
 
-seconds_since_boot() { cut -d . -f 1 /proc/uptime; }
-
-# On a new machine, cloud-init may still change apt's sources. Its last step runs the owner's script, which may not end.
-await_cloud_init() {
-    while [[ $(systemctl list-jobs --no-legend 2> /dev/null) = *cloud-final.service* ]] && (($(seconds_since_boot) < 600)); do
-        sleep 1
-    done
+# Caddy follows no link, such as those of "collectstatic --link". sed replaces a link to a file by a copy. A link to the
+# site's code or data is not published as a whole.
+copy_linked_static() {
+    as_site find "$1/static" -type l -xtype f -exec sed -i '' {} +
+    # shellcheck disable=SC2016 # the inner shell expands the variables
+    as_site find "$1/static" -type l -xtype d -exec sh -ec 'case $(readlink -f "$2")/ in "$0"/* | "$1"/*) ;;
+        *) cp -rL "$2" "$2.copy"; rm "$2"; mv "$2.copy" "$2" ;; esac' "$STATE" "$1/site" {} ';'
 }
 
-# Waits for the lock of the lists, which the first updates of a new machine hold. DPkg::Lock::Timeout does not cover it.
-update_package_lists() {
-    local output deadline
-    await_cloud_init
-    deadline=$((SECONDS + 600))
-    until output=$(apt-get update 2>&1 < /dev/null) || [[ $output != *lists/lock* ]]; do
-        ((SECONDS < deadline)) || fail "$output"$'\n'"Another program has held apt's lock for 10 minutes. Run this again once it has ended."
-        sleep 1
-    done
-    # One failing source is no error: the others may have all packages. If not, the next error comes with its cause.
-    grep '^[EW]:' <<< "$output" >&2 || true
-    dpkg --configure --pending &> /dev/null < /dev/null || true
-}
-
-# A renamed package provides its old name, as Debian 13's libmagic1t64 provides libmagic1.
-install_packages() {
-    local present
-    present=$(dpkg-query --show --showformat='${db:Status-Status} ${Package}, ${Provides}\n' | sed -n 's/^installed //p' | tr -s ', ' '\n')
-    if printf '%s\n' "$@" | grep -vxF "$present" > /dev/null; then
-        update_package_lists
-        quietly apt-get install --yes --no-upgrade --no-install-recommends --option DPkg::Lock::Timeout=600 "$@"
-        sync_disks # dpkg does not sync what the scripts of a package write
-    fi
-}
-
-# Caddy comes last, because its repository needs curl.
-install_site_packages() {
-    local package rest=()
-    for package; do [ "$package" = caddy ] || rest+=("$package"); done
-    install_packages "${rest[@]}"
-    ((${#rest[@]} == $#)) || install_caddy
-}
-
-# Prints nothing unless the package is completely installed.
-installed_caddy() { dpkg-query --show --showformat='${db:Status-Status} ${Version}' caddy 2> /dev/null | sed -n 's/^installed //p' || true; }
-offered_caddy() { apt-cache policy caddy | sed -n 's/^  Candidate: \([0-9]\)/\1/p'; }
-is_good_caddy() { dpkg --compare-versions "$1" ge "$CADDY_VERSION"; }
-has_good_caddy() { is_good_caddy "$(installed_caddy)"; }
-
-# Lets apt take Caddy only in the tested minor version, and nothing else from Caddy's repository. The first matching entry
-# counts. Ubuntu Pro gives its own packages the priority 510.
-pin_caddy() {
-    update - "$CADDY_PINS" <<< "Package: caddy
-Pin: version ${CADDY_VERSION%.*}.*
-Pin-Priority: 600
-
-Package: caddy
-Pin: version *
-Pin-Priority: -1
-
-Package: *
-Pin: release o=cloudsmith/caddy/stable
-Pin-Priority: -1"
-}
-
-# Installs CADDY_VERSION or a later one. If that replaces an older one, it restarts.
-install_caddy() {
-    ! has_good_caddy || return 0
-    [ -z "$(apt-mark showhold caddy)" ] ||
-        fail "The site needs Caddy $CADDY_VERSION, but apt holds an older one. Run \"apt-mark unhold caddy\", and then this again."
-    pin_caddy
-    update_package_lists
-    is_good_caddy "$(offered_caddy)" || add_caddy_repository
-    dpkg --compare-versions "$(installed_caddy)" ge 2.11 || convert_caddy_storage
-    update_caddy
-}
-
-# https://caddyserver.com/docs/install#debian-ubuntu-raspbian
-add_caddy_repository() {
-    local list=/etc/apt/sources.list.d/litefs-caddy.list errors is_new=yes
-    local problem="This system has no Caddy $CADDY_VERSION or a later ${CADDY_VERSION%.*}, and cannot get it from $CADDY_REPOSITORY."
-    local fix='Let the machine reach that address, or install such a package "caddy" yourself. Then run this again.'
-    errors=$(fetch_caddy_key 2>&1) || fail "$errors"$'\n'"$problem $fix"
-    [ ! -e "$list" ] || is_new=''
-    write "$list" <<< "deb [signed-by=$CADDY_KEY] $CADDY_REPOSITORY/deb/debian any-version main"
-    update_package_lists
-    ! is_good_caddy "$(offered_caddy 2> /dev/null)" || return 0
-    [ -z "$is_new" ] || rm "$list" # a source that fails would stop each update
-    fail "$problem $fix"
-}
-
-fetch_caddy_key() {
-    local key
-    key=$(curl --fail --silent --show-error --location --proto-redir =https --max-time 60 "$CADDY_REPOSITORY/gpg.key") || return
-    [[ $key = '-----BEGIN PGP PUBLIC KEY BLOCK-----'* ]] || { echo "The download is not a key." >&2; return 1; }
-    write "$CADDY_KEY" <<< "$key"
-}
-
-# Caddy 2.6 could store the key of one ACME account with the URL of another, and renewals then fail. Without its status
-# and URL, Caddy looks an account up by its key.
-convert_caddy_storage() {
-    [ -d "$CADDY/acme" ] || return 0
-    as_caddy find "$CADDY/acme" -path '*/users/*.json' -exec sed -Ei 's/"(status|location)": "[^"]*"/"\1": ""/' {} +
-    as_caddy find "$CADDY/acme" -empty -delete # after a power cut
-    as_caddy rm -rf "$CADDY/litefs-copies"
-}
-
-# Installs the version that apt offers, unless the site's Caddyfile does not load with it.
-update_caddy() {
-    local version was_active=''
-    version=$(offered_caddy)
-    dpkg --compare-versions "$version" gt "$(installed_caddy)" || return 0
-    [ -z "$(apt-mark showhold caddy)" ] || return 0
-    [ ! -e "$UNITS/litefs-site.socket" ] || try_caddy "$version"
-    ! systemctl --quiet is-active caddy || was_active=yes
-    quietly apt-get install --yes --no-install-recommends --option DPkg::Lock::Timeout=600 \
-        --option Dpkg::Options::=--force-confold "caddy=$version"
-    sync_disks
-    [ -z "$was_active" ] || quietly systemctl start caddy # the package ignores a restart that fails
-}
-
-try_caddy() (
-    directory=$SITE/new-caddy
-    trap 'rm -rf "$directory"' EXIT
-    rm -rf "$directory"
-    mkdir "$directory"
-    cd "$directory"
-    quietly apt-get download "caddy=$1"
-    dpkg --extract caddy_*.deb .
-    errors=$(HOME=/var/lib/caddy as_caddy usr/bin/caddy validate --config /etc/caddy/Caddyfile 2>&1) ||
-        fail "${errors##*$'\n'}"$'\n'"Caddy $1 does not load /etc/caddy/Caddyfile, so it was not installed." \
-            "Correct the files in /etc/caddy, and your own templates. Then run this again."
-)
-
-# Debian 13 and Ubuntu 24.04 have older names in a package that Debian 12 lacks. The site's data may use them, too.
-install_time_zones() {
-    [ -e "$ZONES/US/Eastern" ] || install_packages tzdata
-    [ -e "$ZONES/US/Eastern" ] || install_packages tzdata-legacy
-}
-
-# Caddy cannot follow the links of "collectstatic --link" into a virtual environment. sed replaces a link by a copy.
-copy_linked_static() { as_site find "$@" -lname "$SITE/venvs/*" -xtype f -exec sed -i '' {} +; }
-
-# Requirements can have passwords, which also reach the virtual environments.
+# Requirements can have passwords, which also reach the virtual environments. So can a site's own templates.
 protect_requirements() {
     local path paths=()
-    for path in "$SITE/venvs" "$SITE"/releases/*/{requirements.txt,install,build}; do
+    for path in "$SITE/venvs" "$SITE"/releases/*/{requirements.txt,install,build,gunicorn.conf.py}; do
         [ ! -e "$path" ] || paths+=("$path")
     done
-    chgrp litefs-site "${paths[@]}"
+    chgrp "$SITE_USER" "${paths[@]}"
     chmod o= "${paths[@]}"
 }
 
@@ -483,21 +418,22 @@ install_release() {
     (($# == 2)) || install_site_packages "${@:3}" < /dev/null
     install_time_zones
     [ ! -e "$release" ] || remove_release "$1"
-    install -d -m 750 -g litefs-site "$release"
+    install -d -m 750 -g "$SITE_USER" "$release"
     [ "$1" = "$(link_name "$SITE/current")" ] || touch "$release/unused"
     write "$release/archive.tar.gz" -m 600
     tar --extract --touch --no-same-owner --file "$release/archive.tar.gz" --directory "$release"
     mkdir "$release/static"
-    chgrp litefs-site "$release/environment"
     protect_requirements
     chmod 750 "$release/site"
-    chown -R litefs-site: "$release/site" "$release/static"
+    chown -R "$SITE_USER": "$release/site" "$release/static"
+    # Other users cannot read the files that the site writes (templates/run). Those in here get Caddy's group.
+    [ ! -e "$release/$(node_name)/Caddyfile" ] || { chgrp caddy "$release/static"; chmod g+s "$release/static"; }
     chmod 755 "$release"
     ln -s "$venv" "$release/venv"
     install_venv "$release" "$venv"
     link_directories "$1"
     [ ! -e "$release/$(node_name)/Caddyfile" ] || quietly "$release/run" "$release/build"
-    copy_linked_static "$release/static"
+    copy_linked_static "$release"
     # Only after BUILD, because collectstatic would publish the uploads if MEDIA_ROOT is among the static files.
     link_shared "$1"
     # The site cannot write bytecode later.
@@ -513,7 +449,7 @@ install_release() {
 # make_read_only RELEASE. The files keep their owner's right to write, because Python's copies of them inherit that.
 make_read_only() {
     as_site find "$1/site" ! -type l \( -perm /022 -o ! -perm -040 \) -exec chmod g+rX,go-w {} +
-    chown -R root:litefs-site "$1/site"
+    chown -R root:"$SITE_USER" "$1/site"
     touch "$1/read_only"
 }
 
@@ -522,305 +458,85 @@ install_venv() {
     [ ! -e "$2.installed" ] || return 0
     quietly "$1/install-python"
     rm -rf "$2"
-    install -d -o litefs-site -g litefs-site "$2"
+    install -d -o "$SITE_USER" -g "$SITE_USER" "$2"
     quietly "$1/run" "$1/install" "$2"
     sync --file-system "$2"
     touch "$2.installed"
 }
 
 install_certificates() {
-    write /etc/caddy/litefs-node.pem -m 640 -g caddy <<< "$1"
-    write /etc/caddy/litefs-authority.pem <<< "$2"
+    write "$NODE_CERTIFICATE" -m 640 -g caddy <<< "$1"
+    write "$AUTHORITY" <<< "$2"
 }
 
-# install_caddy_repair < PROGRAM. The unit has a file of its own, because it belongs to no release.
-install_caddy_repair() {
-    update - "$CONFIG/repair-caddy"
-    update <(printf '%s\n' '[Unit]' StartLimitIntervalSec=0 '[Service]' \
-        "ExecStartPre=-/usr/bin/python3 -IS $CONFIG/repair-caddy $CADDY") \
-        "$UNITS/caddy.service.d/litefs-repair.conf" units_changed
-}
-
-# install_firewall UNIT. The node requires it only once it has worked here, so a refusal leaves the site as it was.
-install_firewall() {
-    local unit=litefs-firewall@litefs-site.service since=$EPOCHSECONDS
-    update <(printf %s "$1") "$UNITS/litefs-firewall@.service" units_changed
-    [ ! -e "$CONFIG/units_changed" ] || systemctl daemon-reload
+# The node requires it only once it has worked here, so a refusal leaves the site as it was.
+require_firewall() {
+    local unit=litefs-firewall@$SITE_USER.service since=$EPOCHSECONDS
     if ! systemctl start "$unit" 2> /dev/null; then
         journalctl --sync || true
         fail "$unit does not start."$'\n'"$(journalctl --quiet --output=cat --identifier=litefs-firewall --since="@$since")"
     fi
     # A file of its own also applies to a site's own template of litefs-site.service. "configure" reloads the units.
     update <(printf '%s\n' '[Unit]' "Requires=$unit" "After=$unit") \
-        "$UNITS/litefs-site.service.d/litefs-firewall.conf" units_changed
+        "$UNITS/$UNIT.service.d/litefs-firewall.conf" "$CONFIG/units_changed"
+}
+
+static_unit() { systemd-escape --path --suffix=mount "$SITE/published/releases"; }
+
+# The site can write into its static files. Through a link there, Caddy would serve the keys of all sites. So Caddy gets
+# a view of the releases in which links do not work.
+publish_static() {
+    local view=$SITE/published/releases
+    [[ $(findmnt --noheadings --output OPTIONS "$view") != *nosymfollow* ]] || return 0
+    printf '%s\n' '[Unit]' 'Description=The static files for Caddy' Before=caddy.service '[Mount]' "What=$SITE/releases" \
+        "Where=$view" Type=none Options=bind,ro,nosymfollow '[Install]' WantedBy=caddy.service | write "$UNITS/$(static_unit)"
+    quietly systemctl enable --now "$(static_unit)"
+    [[ $(findmnt --noheadings --output OPTIONS "$view") = *nosymfollow* ]] ||
+        fail "$view is mounted without nosymfollow, which needs Linux 5.10 or later. Update the machine's kernel."
 }
 
 # check_configuration ID FIREWALL_UNIT < caddy_repair.py: checks the files of a release that `configure` would install.
 check_configuration() {
-    local files
-    files=$SITE/releases/$1/$(node_name)
-    [ -e "$files/Caddyfile" ] || return 0
-    install_caddy_repair
-    install_firewall "$2"
+    [ -e "$SITE/releases/$1/$(node_name)/Caddyfile" ] || return 0
+    exclusively install_shared_units "$2"
+    require_firewall
+    publish_static
     set_link next "$1"
-    if ! cmp -s "$files/Caddyfile" /etc/caddy/Caddyfile || ! cmp -s "$files/public.Caddyfile" /etc/caddy/public.Caddyfile; then
-        HOME=/var/lib/caddy quietly as_caddy caddy validate --adapter caddyfile --config "$files/Caddyfile"
-    fi
+    exclusively check_caddyfiles "$1"
 }
 
 # Installs the units and Caddy's configuration. A marker makes the next call finish an interrupted one.
 configure() {
     local files file
     files=$SITE/releases/$1/$(node_name)
+    rm -f "$CONFIG/off"
     "$SITE/releases/$1/add-hosts"
-    configure_system
-    install_update_timer
-    for file in "$UNITS"/litefs-site-scheduled-*.{timer,service}; do
+    exclusively allow_mounts
+    for file in "$UNITS/$UNIT"-scheduled-*.{timer,service}; do
         if [[ -e $file && ! -e $files/${file##*/} ]]; then
             [[ $file != *.timer ]] || systemctl --quiet disable --now "${file##*/}"
             touch "$CONFIG/units_changed"
             rm "$file"
         fi
     done
-    for file in "$files"/litefs-site*; do update "$file" "$UNITS/${file##*/}" units_changed; done
-    if [ -e "$files/Caddyfile" ]; then
-        update <(printf '[Service]\nRestart=always\nRestartSec=1\n') "$UNITS/caddy.service.d/litefs-site.conf" units_changed
-        install_connection_limit
-        pin_caddy
-        [ -e /etc/caddy/Caddyfile.before-litefs ] || write /etc/caddy/Caddyfile.before-litefs < /etc/caddy/Caddyfile
-        update "$files/Caddyfile" /etc/caddy/Caddyfile caddy_changed
-    fi
+    for file in "$files/$UNIT"*; do update "$file" "$UNITS/${file##*/}" "$CONFIG/units_changed"; done
     if [ -e "$CONFIG/units_changed" ]; then
         systemctl daemon-reload
-        for file in "$UNITS"/litefs-site-scheduled-*.timer; do
+        for file in "$UNITS/$UNIT"-scheduled-*.timer; do
             [ ! -e "$file" ] || systemctl try-restart "${file##*/}"
         done
         rm "$CONFIG/units_changed"
     fi
-    [ ! -e "$files/Caddyfile" ] || reload_caddy
+    exclusively configure_shared "$1"
 }
 
-# Each connection takes Caddy's memory, even while it is idle (DESIGN.md, "The limit on connections").
-limit_connections() {
-    local gigabytes limit address others='' rules kernel=/proc/sys/net/netfilter/nf_conntrack
-    gigabytes=$((($(memory) + 500000000) / 1000000000))
-    limit=$((5000 * (gigabytes > 1 ? gigabytes : 1)))
-    while read -r address _; do
-        if [[ $address = *:* ]]; then others+="ip6 saddr $address accept;"; else others+="ip saddr $address accept;"; fi
-    done < "$CONFIG/hosts"
-    rules="table inet litefs_connections {
-        chain visitors {
-            iif lo accept; $others
-            ct count over $limit reject with tcp reset
-        }
-        chain input {
-            type filter hook input priority 10;
-            tcp dport { 80, 443 } tcp flags & (syn | ack) == syn jump visitors
-        }
-    }"
-    # A new table would not count the open connections.
-    if [ "$rules" != "$(content /run/litefs-connections.nft)" ] ||
-        ! nft list table inet litefs_connections &> /dev/null; then
-        nft -f - <<< "table inet litefs_connections; delete table inet litefs_connections; $rules" || return
-        echo "$rules" > /run/litefs-connections.nft
-    fi
-    # A container cannot change these two.
-    (($(content ${kernel}_max) + 0 >= 16 * limit)) || echo $((16 * limit)) 2> /dev/null > ${kernel}_max || true
-    echo 5 2> /dev/null > ${kernel}_tcp_timeout_syn_recv || true
-}
-
-install_connection_limit() {
-    update <(
-        echo 'set -euo pipefail'
-        declare -p PATH CONFIG
-        declare -f content limit_connections memory
-        echo limit_connections
-    ) "$CONFIG/limit-connections"
-    update <(printf '%s\n' '[Service]' "ExecStartPre=-+/bin/bash $CONFIG/limit-connections") \
-        "$UNITS/caddy.service.d/litefs-limit.conf" units_changed
-    limit_connections 2> /dev/null || true # "clean" reports it
-}
-
-configure_system() {
+# Since 25.04, Ubuntu lets fusermount3 mount only in a few directories.
+allow_mounts() {
     local profile=/etc/apparmor.d/fusermount3 own=/etc/apparmor.d/local/fusermount3 rules
-    # After any run of apt, needrestart would restart the node, without regard to the other machines.
-    # shellcheck disable=SC2016 # $nrconf is a variable of Perl
-    update - /etc/needrestart/conf.d/litefs-site.conf <<< '$nrconf{override_rc}{qr(^(litefs-|caddy))} = 0;'
-    # Since 25.04, Ubuntu lets fusermount3 mount only in a few directories.
     rules="mount fstype={fuse,fuse.*} -> $STATE/**/, umount $STATE/**/,"
-    if [ -e "$profile" ]; then
-        grep -qsF "$rules" "$own" || { content "$own"; echo "$rules"; } | write "$own"
-        ! aa-enabled --quiet 2> /dev/null || quietly apparmor_parser --replace "$profile"
-    fi
-}
-
-# update SOURCE TARGET [MARKER [OPTIONS OF INSTALL]]
-update() {
-    local text
-    text=$(cat -- "$1")
-    [ "$text" = "$(content "$2")" ] || { [ $# = 2 ] || touch "$CONFIG/$3"; write "$2" "${@:4}" <<< "$text"; }
-}
-
-needs_reload() { [ -e "$CONFIG/caddy_changed" ] || ! systemctl --quiet is-active caddy; }
-
-reload_caddy() {
-    if needs_reload; then
-        systemctl --quiet enable caddy
-        systemctl reset-failed caddy 2> /dev/null || true # fails if the unit is not loaded
-        # The package's own configuration has no socket through which it could be replaced.
-        { [ -S /var/lib/caddy/admin.socket ] && delaying_visitors systemctl reload caddy 2> /dev/null; } ||
-            quietly systemctl restart caddy
-        rm -f "$CONFIG/caddy_changed"
-    fi
-}
-
-# A reload closes the connections that have not sent their first request yet, and a restart refuses new ones. So the
-# first packet of each new connection is dropped during the command, and the visitor sends it again after a second. If
-# this script dies, the rule expires. Without nftables in the kernel, the command runs anyway.
-delaying_visitors() {
-    local status=0
-    if [ -n "$(ss -Hltn 'sport = 443')" ] && nft -f - <<< 'table inet litefs_reload {
-        set ports { type inet_service; flags timeout; elements = { 443 timeout 10s }; }
-        chain input { type filter hook input priority 0; tcp dport @ports tcp flags & (syn | ack) == syn drop; }
-    }'; then
-        sleep 0.3 # for the handshakes that have begun
-    fi
-    "$@" || status=$?
-    nft delete table inet litefs_reload || true
-    return "$status"
-}
-
-# Certificates for visitors (DESIGN.md)
-
-# configure_public ID [DOMAIN WITHOUT A CERTIFICATE...]: opens the site to visitors. Caddy then orders certificates,
-# which the other machines must be ready for. Prints "postponed" if there have been too many orders, and "unchanged"
-# if Caddy has all certificates and needs no reload.
-configure_public() {
-    update "$SITE/releases/$1/$(node_name)/public.Caddyfile" /etc/caddy/public.Caddyfile caddy_changed
-    install_order_timer
-    if (($# > 1)); then
-        if [ -e "$CONFIG/caddy_changed" ] || (($(orders_within 3600) < 4)); then
-            note_order
-            touch "$CONFIG/caddy_changed"
-        else
-            echo postponed
-        fi
-    elif ! needs_reload; then
-        echo unchanged
-        return
-    fi
-    reload_caddy
-}
-
-# Prints those of the domains for which Caddy has no certificate. It has no other certificates for them.
-without_certificate() {
-    for domain; do
-        curl --silent --insecure --max-time 5 --output /dev/null --noproxy '*' --resolve "$domain:443:127.0.0.1" \
-            "https://$domain/litefs/" || echo "$domain"
-    done
-}
-
-# certificate_facts DOMAIN...: prints "missing DOMAIN" for each one without a certificate, and "account DIGEST DIRECTORY"
-# for each ACME account, with the digest of its key.
-certificate_facts() {
-    local domain digest key
-    for domain in $(without_certificate "$@"); do echo "missing $domain"; done
-    while read -r digest key; do
-        key=${key#"$CADDY"/acme/}
-        echo "account $digest ${key%/*}"
-    done < <(as_caddy find "$CADDY/acme" -path '*/users/*/*.key' -size +0 -exec sha256sum {} + 2> /dev/null)
-}
-
-# certificate_errors DOMAIN. A reload cancels the order that is running.
-certificate_errors() {
-    journalctl --quiet --output=cat --unit=caddy --since=-1day | grep -iF "\"identifier\":\"$1\"" |
-        grep -F '"level":"error"' | grep -vF 'context canceled' | tail -n 20 || true
-}
-
-# orders_within SECONDS
-orders_within() { content "$CONFIG/orders" | awk -v since=$((EPOCHSECONDS - $1)) '$1 > since' | wc -l; }
-
-# At its next reload, Caddy orders all that it lacks.
-note_order() { echo "$EPOCHSECONDS" >> "$CONFIG/orders"; }
-
-# The timer's job. Each order makes the next pause 15 minutes longer.
-order_again() {
-    local domains
-    [ ! -e "$DEPLOY/token" ] && systemctl --quiet is-enabled litefs-site && systemctl --quiet is-active caddy || return 0
-    # A new domain is not public before the last step of its deploy.
-    mapfile -t domains < <(grep -oP 'https://\K[^\s,]+' /etc/caddy/public.Caddyfile | grep -xFf <(xargs -n 1 < "$CONFIG/domains"))
-    if [ -z "$(without_certificate "${domains[@]}")" ]; then
-        rm -f "$CONFIG/orders"
-    elif (($(orders_within $((900 * $(content "$CONFIG/orders" | wc -l)))) == 0)); then
-        note_order
-        # reload_caddy could remove a deploy's marker. With a faulty Caddyfile, its restart would stop all domains.
-        delaying_visitors systemctl reload caddy
-    fi
-}
-
-install_order_timer() {
-    local unit=$UNITS/litefs-certificates
-    update <(
-        echo 'set -euo pipefail'
-        declare -p PATH CADDY CONFIG DEPLOY
-        declare -f as_caddy content delaying_visitors forget_foreign_orders note_order order_again orders_within \
-            without_certificate
-        printf '%s\n' 'forget_foreign_orders || true' order_again
-    ) "$CONFIG/order-certificates"
-    update <(printf '%s\n' '[Unit]' 'Description=Order missing certificates' '[Service]' Type=oneshot TimeoutStartSec=5min \
-        "ExecStart=/bin/bash $CONFIG/order-certificates") "$unit.service" timer_changed
-    update <(printf '%s\n' '[Timer]' OnActiveSec=15min OnUnitActiveSec=15min RandomizedDelaySec=3min \
-        '[Install]' WantedBy=timers.target) "$unit.timer" timer_changed
-    if [ -e "$CONFIG/timer_changed" ]; then
-        systemctl --quiet enable --now litefs-certificates.timer # also reloads the units
-        rm "$CONFIG/timer_changed"
-    fi
-}
-
-# send_certificate DOMAIN: prints a tar, or nothing. "local" is the machine's own authority, for "tls internal".
-send_certificate() {
-    local paths
-    mapfile -t paths < <(as_caddy find "$CADDY/certificates" -mindepth 2 -maxdepth 2 -iname "$1" \
-        -not -path '*/certificates/local/*' -printf '%P\n' 2> /dev/null)
-    ((${#paths[@]} == 0)) || as_caddy tar --create --directory "$CADDY/certificates" -- "${paths[@]}"
-}
-
-# receive_certificate < TAR
-receive_certificate() {
-    touch "$CONFIG/caddy_changed"
-    receive_directories certificates
-}
-
-# send_account DIRECTORY: prints a tar.
-send_account() { as_caddy tar --create --directory "$CADDY/acme" -- "$1"; }
-
-# receive_account < TAR. Caddy reads its account for each order, so it needs no reload.
-receive_account() { receive_directories acme; }
-
-# receive_directories PART OF THE STORAGE < TAR. Caddy does not start with half a file, so each directory with a key
-# appears in one step.
-receive_directories() {
-    # shellcheck disable=SC2016 # the inner shell expands the variables
-    as_caddy sh -ec 'umask 077; rm -rf "$0"; mkdir -p "$0"; cd "$0"; tar --extract; find . -exec sync --data {} +
-        find . -name "*.key" -printf "%h\n" | sort -u | while read -r path; do
-            mkdir -p "../$1/${path%/*}"; rm -rf "../$1/$path"; mv -T "$path" "../$1/$path"
-        done
-        rm -r "$0"' "$CADDY/received" "$1"
-    forget_foreign_orders
-}
-
-# A renewal may name the certificate that it replaces, and the authority then refuses it unless the same account has
-# ordered both. Caddy names none whose metadata lack the authority. So remove that where this machine lacks the account.
-forget_foreign_orders() {
-    # shellcheck disable=SC2016 # the inner shell expands the variables
-    as_caddy sh -ec 'for file in "$0"/certificates/*/*/*.json; do
-        grep -qsE "\"ca\": ?\"[^\"]" "$file" || continue
-        account=$(sed -nE "s/.*\"account\": ?(\"[^\"]+\").*/\1/p" "$file")
-        if [ -z "$account" ] || ! grep -qsF -- "$account" "$0"/acme/*/users/*/*.json; then
-            sed -Ei "s/\"ca\": ?\"[^\"]*\"/\"ca\": \"\"/" "$file"
-            sync --data "$file"
-        fi
-    done' "$CADDY"
+    [ -e "$profile" ] || return 0
+    grep -qsF "$rules" "$own" || { content "$own"; echo "$rules"; } | write "$own"
+    ! aa-enabled --quiet 2> /dev/null || quietly apparmor_parser --replace "$profile"
 }
 
 # The DNS service (records/DESIGN.md)
@@ -828,12 +544,12 @@ forget_foreign_orders() {
 # install_dns ID RELEASE PACKAGE: the release may have another version of litefs_django than the deploying computer.
 install_dns() {
     local wheels=("$SITE/releases/$2"/litefs_django-*.whl)
-    local venv=$DNS/$1 as_user=(setpriv --reuid=litefs-dns --regid=litefs-dns --clear-groups --reset-env)
+    local venv=$DNS/$1 as_user=(setpriv --reuid="$DNS_USER" --regid="$DNS_USER" --clear-groups --reset-env)
     [ ! -e "$venv.installed" ] || return 0
     touch "$CONFIG/dns_changed"
-    id litefs-dns &> /dev/null || useradd --system --user-group --home-dir "$DNS" --shell /usr/sbin/nologin litefs-dns
+    exclusively add_user "$DNS_USER" "$DNS"
     rm -rf "$venv.installed" "$venv"
-    install -d -o litefs-dns -g litefs-dns "$venv"
+    install -d -o "$DNS_USER" -g "$DNS_USER" "$venv"
     cp "$SITE/releases/$2/python_build" "$venv.python_build"
     quietly "${as_user[@]}" "$(readlink "$SITE/pythons/$(content "$venv.python_build")/python")" -m venv "$venv"
     # PySyncObj needs this limit, as in templates/install.
@@ -847,16 +563,16 @@ install_dns() {
 # configure_dns ID UNIT < CONFIGURATION
 configure_dns() {
     local path
-    update - "$CONFIG/dns.json" dns_changed -m 640 -g litefs-dns
-    update <(echo "$2") "$UNITS/litefs-site-dns.service" dns_changed
+    update - "$CONFIG/dns.json" "$CONFIG/dns_changed" -m 640 -g "$DNS_USER"
+    update <(echo "$2") "$UNITS/$UNIT-dns.service" "$CONFIG/dns_changed"
     if [ "$1" != "$(link_name "$DNS/current")" ]; then
         touch "$CONFIG/dns_changed"
         replace_link "$1" "$DNS/current"
     fi
-    if [ -e "$CONFIG/dns_changed" ] || ! systemctl --quiet is-active litefs-site-dns; then
+    if [ -e "$CONFIG/dns_changed" ] || ! systemctl --quiet is-active "$UNIT-dns"; then
         systemctl daemon-reload
-        systemctl --quiet enable litefs-site-dns
-        quietly systemctl restart litefs-site-dns
+        systemctl --quiet enable "$UNIT-dns"
+        quietly systemctl restart "$UNIT-dns"
         rm -f "$CONFIG/dns_changed"
     fi
     for path in "$DNS"/*/; do
@@ -865,8 +581,8 @@ configure_dns() {
 }
 
 remove_dns() {
-    [ ! -e "$UNITS/litefs-site-dns.service" ] || systemctl --quiet disable --now litefs-site-dns
-    rm -f "$UNITS/litefs-site-dns.service" "$CONFIG"/dns.json* "$DNS"/*.installed
+    [ ! -e "$UNITS/$UNIT-dns.service" ] || systemctl --quiet disable --now "$UNIT-dns"
+    rm -f "$UNITS/$UNIT-dns.service" "$CONFIG"/dns.json* "$DNS"/*.installed
     rm -rf "$DNS"
     sync --data "$UNITS" "$CONFIG"
 }
@@ -892,7 +608,7 @@ start_timers() {
     local file
     [[ -e $SITE/generation && ! -e $SITE/unswitched ]] || return 0
     for file in "$SITE/current/$(node_name)"/*.timer; do
-        if [ -e "$UNITS/${file##*/}" ] && systemctl --quiet is-enabled litefs-site; then
+        if [ -e "$UNITS/${file##*/}" ] && systemctl --quiet is-enabled "$UNIT"; then
             systemctl --quiet enable --now "${file##*/}"
             sync --data "$UNITS"/*.wants
         fi
@@ -940,7 +656,7 @@ follow() {
 }
 
 published_by() {
-    curl --silent --max-time 2 --noproxy '*' --cert /etc/caddy/litefs-node.pem --cacert /etc/caddy/litefs-authority.pem \
+    curl --silent --max-time 2 --noproxy '*' --cert "$NODE_CERTIFICATE" --cacert "$AUTHORITY" \
         "https://$1/litefs/generation"
 }
 
@@ -963,25 +679,25 @@ export_databases() {
 restart() {
     date +%s > "$DEPLOY/since"
     [ ! -e "$RUN/last_failure" ] || as_site rm -f "$RUN/last_failure" # the next start may have other settings
-    systemctl --quiet enable litefs-site
+    systemctl --quiet enable "$UNIT"
     sync --data "$UNITS"/*.wants
-    quietly systemctl restart litefs-site
+    quietly systemctl restart "$UNIT"
     start_timers
 }
 
 # Caddy's restart also ends the connections that were made with old certificates.
 restart_with_caddy() {
-    [ ! -e "$UNITS/litefs-site.socket" ] || delaying_visitors quietly systemctl restart caddy
+    [ ! -e "$UNITS/$UNIT.socket" ] || exclusively delaying_visitors quietly systemctl restart caddy
     restart
 }
 
 # A request to the socket would start the node again.
-end_node() { if [ -e "$UNITS/litefs-site.socket" ]; then systemctl stop litefs-site.socket litefs-site; else systemctl stop litefs-site; fi; }
+end_node() { if [ -e "$UNITS/$UNIT.socket" ]; then systemctl stop "$UNIT.socket" "$UNIT"; else systemctl stop "$UNIT"; fi; }
 
 stop() {
     local file
-    for file in "$UNITS"/litefs-site-scheduled-*.timer; do [ ! -e "$file" ] || systemctl --quiet disable --now "${file##*/}"; done
-    systemctl --quiet disable litefs-site
+    for file in "$UNITS/$UNIT"-scheduled-*.timer; do [ ! -e "$file" ] || systemctl --quiet disable --now "${file##*/}"; done
+    systemctl --quiet disable "$UNIT"
     sync --file-system "$UNITS"
     end_node
 }
@@ -1007,98 +723,13 @@ move_data() {
     sync --file-system "$STATE"
 }
 
-# Updates
-
-# The machines' times are spread evenly over the day (DESIGN.md, "Updates"). Prints this one's.
-update_time() {
-    sort -k 2 "$CONFIG/hosts" | awk '$1 == "127.0.0.1" { position = NR - 1 }
-        END { minutes = 150 + int(1440 * position / NR); printf "%02d:%02d UTC", minutes / 60 % 24, minutes % 60 }'
-}
-
-install_update_timer() {
-    local unit=$UNITS/litefs-updates timer
-    update <(
-        echo 'set -euo pipefail'
-        declare -p PATH LC_ALL DEBIAN_FRONTEND NEEDRESTART_SUSPEND CADDY_KEY CADDY_REPOSITORY CONFIG DEPLOY SITE STATE UNITS
-        declare -f as_caddy await_cloud_init fail fetch_caddy_key install_packages installed_caddy note_needed_reboot \
-            offered_caddy quietly seconds_since_boot sync_disks try_caddy update_automatically update_caddy \
-            update_package_lists write
-        echo update_automatically
-    ) "$CONFIG/install-updates"
-    # A stop must not interrupt dpkg.
-    update <(printf '%s\n' '[Unit]' 'Description=Install security updates' '[Service]' Type=oneshot Nice=10 \
-        KillMode=process TimeoutStartSec=2h "ExecStart=/bin/bash $CONFIG/install-updates") "$unit.service" updates_changed
-    timer=$(printf '%s\n' '[Timer]' "OnCalendar=$(update_time)" '[Install]' WantedBy=timers.target)
-    update - "$unit.timer" updates_changed <<< "$timer"
-    if [ -e "$CONFIG/updates_changed" ]; then
-        # apt's own timer has the same hour on all machines.
-        printf '%s\n' 'APT::Periodic::Unattended-Upgrade "0";' 'Unattended-Upgrade::Automatic-Reboot "false";' |
-            write /etc/apt/apt.conf.d/99litefs-updates
-        systemctl stop litefs-updates.timer 2> /dev/null || true # it would make up for an earlier time at once
-        systemctl --quiet enable --now litefs-updates.timer # also reloads the units
-        rm "$CONFIG/updates_changed"
-    fi
-}
-
-# The timer's job.
-update_automatically() {
-    while [ -e "$DEPLOY/token" ]; do
-        ((SECONDS < 1200)) || return 0
-        sleep 5
-    done
-    trap '(($? == 0)) || touch "$CONFIG/update_failed"; note_needed_reboot' EXIT
-    [ ! -e "$CADDY_KEY" ] || fetch_caddy_key || true # it may have a new subkey; the last check reports a failure
-    update_package_lists
-    install_packages unattended-upgrades
-    unattended-upgrade --verbose
-    sync_disks
-    [ ! -e "$UNITS/litefs-site.socket" ] || update_caddy
-    quietly apt-get update --error-on=any # only now, so that one failing source does not hold back the others
-    rm -f "$CONFIG/update_failed"
-}
-
-# Debian's packages do not create this file for a library, nor for a kernel before unattended-upgrades is installed.
-note_needed_reboot() {
-    if [ -n "$(find /boot -maxdepth 1 -name 'vmlinu[xz]-*' -cnewer /run/systemd/journal/socket)" ] ||
-        grep -qsE ' r-xp .* /(usr|lib)/.* \(deleted\)$' /proc/[0-9]*/maps; then
-        touch /run/reboot-required
-    fi
-}
-
-# Prints "yes" if there are updates, or if packages have changed since the boot.
-needs_update() {
-    local changed
-    [ ! -e "$CADDY_KEY" ] || fetch_caddy_key 2> /dev/null || true
-    [ ! -e "$UNITS/litefs-site.socket" ] || pin_caddy
-    update_package_lists
-    quietly apt-get update --error-on=any
-    # Not /var/lib/dpkg/status, which each run of dpkg rewrites.
-    changed=$(find /var/lib/dpkg/info -name '*.list' -newer /run/systemd/journal/socket -print -quit)
-    if [[ $(apt-get --simulate --with-new-pkgs upgrade) = *$'\nInst '* || -n $changed ]] ||
-        [[ -e /run/reboot-required || -e $CONFIG/update_failed ]]; then
-        echo yes
-    fi
-}
+# Holds
 
 turn_visitors_away() { touch "$DEPLOY/hold-visitors"; }
 
-upgrade() {
-    [ ! -e "$UNITS/litefs-site.socket" ] || update_caddy
-    quietly apt-get --yes --with-new-pkgs --option DPkg::Lock::Timeout=600 --option Dpkg::Options::=--force-confdef \
-        --option Dpkg::Options::=--force-confold upgrade
-    sync_disks
-    rm -f "$CONFIG/update_failed"
-}
-
-# The node stops first: it needs Caddy to hand its role over.
-restart_machine() {
-    trap '' HUP PIPE
-    end_node
-    systemctl reboot
-}
-
 hold_workers() {
     touch "$DEPLOY/hold-workers"
+    umask 077 # flock may create the file, and another site must not be able to lock it
     until as_site flock --wait 60 "$RUN/workers" true; do
         # The workers give a running task ten minutes (on_machine/workers.py).
         [[ -e $RUN/finishing_tasks && $SECONDS -lt 700 ]] ||
@@ -1137,7 +768,7 @@ end_hold() { rm -f "$DEPLOY"/hold-*; }
 install_site_files() { write "$DEPLOY/site-files.pyz"; }
 
 site_files() {
-    setpriv --reuid=litefs-site --regid=litefs-site --init-groups \
+    setpriv --reuid="$SITE_USER" --regid="$SITE_USER" --init-groups \
         /usr/bin/python3 -IS "$DEPLOY/site-files.pyz" "$SITE" "$STATE" "$@"
 }
 
@@ -1161,7 +792,7 @@ remove_release() {
 # Removes the releases that are not in use, their virtual environments and their Pythons. Then makes the deploy durable.
 clean() {
     local path used
-    rm -f "$SITE/next"
+    set_link next ''
     used=" $(link_name "$SITE/current") $(link_name "$SITE/previous") $(link_name "$RUN/started") "
     for path in "$SITE"/releases/*; do
         # A server that is still stopping, or a long command, works in its release's directory.
@@ -1176,8 +807,9 @@ clean() {
     for path in "$SITE"/pythons/*; do
         grep -qsxF "${path##*/}" "$SITE"/releases/*/python_build "$DNS"/*.python_build || rm -rf "$path/python" "$path"
     done
-    if [ -e "$UNITS/litefs-site.socket" ]; then
-        or_warn "Its kernel cannot limit the number of connections, so a crowd can fill its memory." limit_connections
+    if [ -e "$UNITS/$UNIT.socket" ]; then
+        or_warn "Its kernel cannot limit the number of connections, so a crowd can fill its memory." \
+            exclusively /bin/bash "$SHARED/limit-connections"
     fi
     sync_disks
     or_warn "The files of earlier releases were not listed." site_files warn
@@ -1212,6 +844,12 @@ moment_of_primary() {
 # send_copy NAME: prints a tar.
 send_copy() { as_site tar --create --directory "$STATE/copies/$1" .; }
 
+# remove_copy NAME. It disappears in one step, and the end of the lock deletes its files.
+remove_copy() {
+    as_site rm -rf "$STATE/imported"
+    [ ! -e "$STATE/copies/$1" ] || as_site mv -T "$STATE/copies/$1" "$STATE/imported"
+}
+
 # receive_copy NAME < TAR: the copy appears in one step.
 receive_copy() {
     # shellcheck disable=SC2016 # the inner shell expands the variables
@@ -1245,4 +883,42 @@ import_data() {
         quietly run "$1" python manage.py litefs_files import "$copy"
     fi
     run "$1" rm -rf "$copy"
+}
+
+# Taking the site off the machine
+
+# Keeps the data, the secrets and the releases, so a deploy brings the site back.
+uninstall() {
+    local unit
+    write "$CONFIG/off" <<< yes
+    exclusively remove_caddyfiles
+    remove_dns
+    [ ! -e "$UNITS/$UNIT.service" ] || stop
+    systemctl stop "$UNIT-scheduled-*.service"
+    unit=$(static_unit)
+    ! mountpoint --quiet "$SITE/published/releases" || umount --lazy "$SITE/published/releases"
+    [ ! -e "$UNITS/$unit" ] || systemctl --quiet disable "$unit"
+    rm -f "$UNITS/$unit" "$UNITS/$UNIT".{service,socket,service.d/litefs-firewall.conf} "$UNITS/$UNIT"-scheduled-* "$SOCKET"
+    rmdir "$UNITS/$UNIT.service.d" 2> /dev/null || true # the owner's own files stay
+    systemctl daemon-reload
+    sync --file-system "$UNITS"
+}
+
+# Call `uninstall` first.
+delete_site() {
+    local path
+    as_site bash --norc -c 'kill -KILL -1' 2> /dev/null || true
+    for path in $(findmnt --list --noheadings --output TARGET --types fuse,fuse.litefs | grep "^$STATE/" || true); do
+        umount --lazy "$path"
+    done
+    as_site find /tmp /var/tmp /dev/shm -xdev -user "$SITE_USER" -delete 2> /dev/null || true
+    [ ! -e "$STATE" ] || find "$STATE/" -xdev -mindepth 1 -delete # the owner may have moved it to another disk
+    mountpoint --quiet "$STATE" || rm -rf "$STATE"
+    : > "$CONFIG/hosts"
+    [ ! -e "$SITE/current/add-hosts" ] || "$SITE/current/add-hosts"
+    rm -rf "$SITE" "$RUN" "$NODE_CERTIFICATE" "$AUTHORITY" "$REQUEST_LOG" "${REQUEST_LOG%.log}"-*.log
+    sync --file-system /srv /var/lib
+    # Until here, the next command recognizes the site.
+    exclusively forget_site
+    sync_system
 }

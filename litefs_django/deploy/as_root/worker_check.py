@@ -1,6 +1,6 @@
 """Waits until the workers of a release have started, and prints a JSON list of the reasons why they do not run.
 
-    worker_check.py RELEASE_DIRECTORY
+    worker_check.py RELEASE_DIRECTORY RUN_DIRECTORY
 
 The machine's own Python runs this file as root, to read /proc. So it imports only the standard library.
 """
@@ -17,8 +17,8 @@ from typing import NamedTuple
 FIX = 'Read `litefs_deploy logs`. Check LITEFS_DEPLOY["WORKERS"], and that the requirements contain the program.'
 
 _RUNNER = b"-P\0-m\0litefs_django.deploy.on_machine.workers\0"  # the workers' parent, as in templates/start
-_EXITING_WORKERS = Path("/run/litefs-site/exiting_workers")  # as in layout.py
-_FINISHING_TASKS = Path("/run/litefs-site/finishing_tasks")  # as in layout.py
+_EXITING_WORKERS = "exiting_workers"  # as in layout.py
+_FINISHING_TASKS = "finishing_tasks"  # as in layout.py
 _MAX_SIZE = 1 << 20  # bytes of that file
 _STARTTIME_INDEX = 17  # among the fields of /proc/PID/stat after the parent's pid (proc(5))
 
@@ -58,12 +58,13 @@ def read_exiting_workers(path: Path, release: Path) -> list[str]:
         return [f"The record of the workers' exits is unreadable: {path}"]
 
 
-def _is_started_worker(directory: Path, release: Path) -> bool:
+def _is_started_worker(directory: Path, release: Path, user: int) -> bool:
     """Return True if this directory in /proc belongs to a worker of the release that has run for long enough."""
     try:
         process = read_process(directory)
-        _, _, parent_arguments = Path(f"/proc/{process.parent}/cmdline").read_bytes().partition(b"\0")
-        if parent_arguments != _RUNNER:
+        parent = Path(f"/proc/{process.parent}")
+        _, _, parent_arguments = (parent / "cmdline").read_bytes().partition(b"\0")
+        if parent_arguments != _RUNNER or parent.stat().st_uid != user:  # another site has its own user
             return False
         working_directory = (directory / "cwd").readlink()
     except OSError:
@@ -75,16 +76,17 @@ def _is_started_worker(directory: Path, release: Path) -> bool:
     return process.age >= (_STARTED_IF_BUSY if process.is_busy else _STARTED)
 
 
-def find_faults(release: Path) -> list[str]:
+def find_faults(release: Path, run: Path) -> list[str]:
     """Wait until all workers have started, one keeps exiting, or the time is up. Return the faults."""
     expected = len(json.loads((release / "release.json").read_bytes())["workers"])
+    user = run.stat().st_uid
     began = time.monotonic()
     deadline = began + _TIMEOUT
     while True:
-        if os.path.lexists(_FINISHING_TASKS):
+        if os.path.lexists(run / _FINISHING_TASKS):
             deadline = min(time.monotonic(), began + _TASK_TIMEOUT) + _TIMEOUT
-        started = sum(_is_started_worker(directory, release) for directory in Path("/proc").glob("[0-9]*"))
-        if faults := read_exiting_workers(_EXITING_WORKERS, release):
+        started = sum(_is_started_worker(directory, release, user) for directory in Path("/proc").glob("[0-9]*"))
+        if faults := read_exiting_workers(run / _EXITING_WORKERS, release):
             return faults
         if started >= expected:
             return []
@@ -94,4 +96,4 @@ def find_faults(release: Path) -> list[str]:
 
 
 if __name__ == "__main__":
-    print(json.dumps(find_faults(Path(sys.argv[1]))))  # noqa: T201
+    print(json.dumps(find_faults(Path(sys.argv[1]), Path(sys.argv[2]))))  # noqa: T201

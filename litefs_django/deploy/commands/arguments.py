@@ -56,7 +56,8 @@ _LOG_RANGE = (
     Option("--lines", "Only the last N lines of each node. Default: 100, or all with --since.", "N"),
 )
 _AT = Option("--at", "A moment at which the files existed, like '2026-12-24 17:59:30'. Required.", "TIME")
-OPTIONS = (_DRY_RUN, *_DEPLOYING, _ON_NODE, *_LOG_RANGE, _AT)
+_DELETE_DATA = Option("--delete-data", "Also delete the site's data and secrets on the machines.")
+OPTIONS = (_DRY_RUN, *_DEPLOYING, _ON_NODE, *_LOG_RANGE, _AT, _DELETE_DATA)
 
 _ALIAS = Value("alias", "ALIAS", "A key of DATABASES. Default: default.", "?")
 _COMMAND = Value("command", "COMMAND", "The command, which gets all later arguments.", REMAINDER)
@@ -81,14 +82,17 @@ SUBCOMMANDS = {
     "restore": Subcommand("Return the site to a moment of its backup, or to a copy.", _MOMENT, options=_GOING_BACK),
     "restore-files": Subcommand("Get deleted files back from the backup.", _FILES, options=[_AT]),
     "download": Subcommand("Get the databases and the uploads.", _PATH),
+    "copy-production": Subcommand("Give --deployment NAME the data of production.", options=[_ACCEPT_DATA_LOSS]),
     "shrink": Subcommand("Return a database's unused space to the disks.", _ALIAS),
     "secret-key": Subcommand("Print the site's SECRET_KEY."),
+    "send-secrets": Subcommand("Send .env.production, and keep the running code.", options=[_REPLACE_SECRETS]),
     "get-secrets": Subcommand("Write a lost .env.production again."),
     "stop": Subcommand("Stop a node.", _NODE),
     "restart": Subcommand("Start or restart a node.", _NODE),
     "resync": Subcommand("Replace a node's data with a copy of the primary's.", _NODE),
     "replace": Subcommand("Set up a node's new machine with the deployed code.", _NODES),
     "remove": Subcommand("Remove machines for good.", _NODES, options=_DEPLOYING),
+    "uninstall": Subcommand("Take the site off its machines.", options=[_DELETE_DATA, _ACCEPT_DATA_LOSS]),
     "upgrade-os": Subcommand("Update and reboot one machine after the other."),
     "change-cluster-secret": Subcommand("Lock a lost machine out of the cluster."),
     "abandon-lost": Subcommand("Continue after most machines are lost. May lose writes.", options=_DEPLOYING),
@@ -164,6 +168,9 @@ class Parser(CommandParser):
         parser = self._create_subparser(word)
         value = SUBCOMMANDS[word].value
         if value is None or value.nargs != REMAINDER:
+            _, words = _split_at_first_word(arguments)
+            if value is None and word != "logs" and words:
+                parser.error(f"unrecognized argument: {words[0]}. If that is a deployment, put --deployment before it.")
             return parser.parse_args(join_times(arguments, has_time_value=value is _MOMENT), defaults)
         # argparse would keep a leading "--" in the remainder.
         own, remainder = _split_at_first_word(arguments)
@@ -195,6 +202,8 @@ class Parser(CommandParser):
             return
         if word in get_commands():
             self.error(f"There is no subcommand {word!r}. To run it on the primary: `litefs_deploy manage {word}`")
+        if rest and rest[0] in SUBCOMMANDS:
+            self.error(f"To choose a deployment, write: litefs_deploy --deployment {word} {rest[0]}")
         meant = "rollback" if word == "revert" else word
         if close := get_close_matches(meant.lower(), SUBCOMMANDS, n=1):
             self.error(f"There is no subcommand {word!r}. Did you mean `litefs_deploy {close[0]}`?")

@@ -61,8 +61,8 @@ def _choose_python(clearance: Clearance, uv: Uv, wanted: WantedPython) -> Python
 
 def _read_deployed(machine: Machine, release: Release) -> str:
     """Return the release's versions as a pylock.toml. Raise Unresolved if they are unknown."""
-    if release.has_pylock:
-        return machine.call("release_file", release.id, PYLOCK).decode()
+    if pylock := machine.ask("content", str(machine.layout.RELEASES / release.id / PYLOCK)):
+        return pylock
     report = machine.call("run", release.id, "python", "-I", "-m", "pip", "inspect", may_fail=True)
     try:
         return as_pylock(json.loads(report)["installed"])

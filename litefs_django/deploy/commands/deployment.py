@@ -1,5 +1,6 @@
 """One deployment of a site, such as production: its settings file, and the locks on its machines."""
 
+import copy
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -99,6 +100,13 @@ class Deployment:
         directory = Path(tempfile.mkdtemp(dir=self.temporary))
         return Deployment(file, None, self.console, directory, is_named=self._is_named)
 
+    def beside(self, file: SettingsFile) -> Deployment:
+        """Return another deployment of this project, for a command that reads from it."""
+        console = copy.copy(self.console)
+        console.options = [f"--deployment={file.name}"]
+        directory = Path(tempfile.mkdtemp(dir=self.temporary))
+        return Deployment(file, None, console, directory, is_named=True)
+
     @contextmanager
     def locks(self) -> Iterator[ExitStack]:
         """Yield the stack for the locks. Add the unfinished operation and its fix to an error in the block."""
@@ -152,8 +160,10 @@ class Deployment:
         if self.cluster.newest is None:
             ports = "80 and 443 for visitors"
             if len(self.cluster.deploy.machines) > 1:
-                ports += f", and {layout.RELAY_PORT} and {layout.PROXY_PORT} between the machines"
+                ports += f", and {layout.NODE_PORTS[0]} to {layout.NODE_PORTS[-1]} between the machines"
             note(f"Open these TCP ports: {ports}.")
+            if self.cluster.deploy.balancer and not self.cluster.layout.IS_FIRST:
+                note(f"Let the balancer's health check send the Host {self.cluster.deploy.domains[0]}.")
 
 
 def _as_missing_settings(file: SettingsFile) -> DeployError:

@@ -5,6 +5,7 @@ first parameter is positional, because one of the options is called `deployment`
 """
 
 import json
+import shlex
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
@@ -17,6 +18,7 @@ from typing import Any
 from django.core.management.base import CommandError
 
 from litefs_django.deploy.commands import (
+    copying_production,
     download,
     getting_secrets,
     logs,
@@ -25,8 +27,10 @@ from litefs_django.deploy.commands import (
     releases,
     removing,
     replacing,
+    sending_secrets,
     shipping,
     status,
+    uninstalling,
     upgrade_os,
 )
 from litefs_django.deploy.commands.arguments import quoted
@@ -74,7 +78,7 @@ def run(console: Console, options: dict[str, Any], project: Path) -> None:
 def _as_error(console: Console, message: str, returncode: int = 1) -> CommandError:
     """Return the error, and name this deployment's options: a command that a machine suggests lacks them."""
     if console.options:
-        message += f"\nThis was `{console.command()}`. Without these options, a command may act on another site."
+        message += f"\nThis command had {shlex.join(console.options)}. Without that, one may act on another site."
     return CommandError(message, returncode=returncode)
 
 
@@ -163,6 +167,12 @@ def _download(deployment: Deployment, /, *, path: str, **options: Any) -> None:
             download.download_for_development(deployment.cluster, deployment.console, deployment.project)
 
 
+def _copy_production(deployment: Deployment, /, **options: Any) -> None:
+    copying_production.check_target(deployment)
+    with _maintaining(deployment, copying_production.WORD):
+        copying_production.copy_production(deployment)
+
+
 def _stop(deployment: Deployment, /, *, name: str, **options: Any) -> None:
     with deployment.locked("stop"):
         maintenance.stop(deployment.cluster, deployment.console, name)
@@ -216,14 +226,17 @@ FUNCTIONS: dict[str, Callable[..., None]] = {
     "restore": _restore,
     "restore-files": _restore_files,
     "download": _download,
+    "copy-production": _copy_production,
     "shrink": partial(_maintain, maintenance.shrink),
     "secret-key": getting_secrets.print_secret_key,
+    "send-secrets": sending_secrets.send_secrets,
     "get-secrets": getting_secrets.get_secrets,
     "stop": _stop,
     "restart": _restart,
     "resync": partial(_maintain, maintenance.resync),
     "replace": replacing.replace_machines,
     "remove": _remove,
+    "uninstall": uninstalling.uninstall,
     "upgrade-os": partial(_maintain, upgrade_os.update),
     "change-cluster-secret": partial(_maintain, maintenance.change_secret),
     "abandon-lost": _abandon_lost,

@@ -16,7 +16,7 @@ from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.kept_copies import require_copy
-from litefs_django.deploy.machines.machine import RELEASES, Machine, names
+from litefs_django.deploy.machines.machine import Machine, names
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.project.loading import Loader
 from litefs_django.deploy.rollout import holding, rollback, switching, trying, upgrading
@@ -47,7 +47,7 @@ def print_plan(cluster: Cluster, console: Console, lines: Iterable[str]) -> None
 
 
 def plan_deploy(
-    cluster: Cluster, release: Release, lease_ttl: str, loader: Loader, *, keeps_serving: bool
+    cluster: Cluster, release: Release, lease_ttl: str, loader: Loader, *, keeps_serving: bool, has_new_variables: bool
 ) -> Iterator[str]:
     """Yield the plan of a later deploy. `loader` has the copy of the release."""
     yield _describe_switch(release, History(cluster).deployed)
@@ -75,7 +75,9 @@ def plan_deploy(
     if stops_all:
         yield f"Warning: {upgrading.describe_stop(cluster)}"
     else:
-        yield from _describe_restarts(cluster, release, lease_ttl, cluster.machines)
+        yield from _describe_restarts(
+            cluster, release, lease_ttl, cluster.machines, has_new_variables=has_new_variables
+        )
     yield "Only the deploy shows whether the release installs and starts on the machines."
 
 
@@ -160,7 +162,9 @@ def _describe_hold(cluster: Cluster) -> str:
     return f"Requests: wait, and get the status 503 after {layout.MAX_WAIT} s. {holding.describe_served(cluster)}"
 
 
-def _describe_restarts(cluster: Cluster, release: Release, lease_ttl: str, up: list[Machine]) -> Iterator[str]:
+def _describe_restarts(
+    cluster: Cluster, release: Release, lease_ttl: str, up: list[Machine], *, has_new_variables: bool = False
+) -> Iterator[str]:
     """Yield which nodes start and restart. `up` are the machines whose nodes will run."""
     stopped = [machine for machine in up if machine not in cluster.running]
     if stopped:
@@ -168,7 +172,7 @@ def _describe_restarts(cluster: Cluster, release: Release, lease_ttl: str, up: l
     if cluster.primary is None:
         yield "Node restarts: unknown until there is a primary."
         return
-    changed = switching.needing_restart(cluster.running, release)
+    changed = cluster.running if has_new_variables else switching.needing_restart(cluster.running, release)
     yield f"Node restarts: {_order_restarts(cluster, changed, lease_ttl, up) if changed else 'none.'}"
 
 
@@ -186,7 +190,7 @@ def _order_restarts(cluster: Cluster, changed: list[Machine], lease_ttl: str, up
 
 
 def _lease_ttl(machine: Machine, release: str) -> str:
-    return machine.ask("content", f"{RELEASES}/{release}/lease_ttl")
+    return machine.ask("content", f"{machine.layout.RELEASES}/{release}/lease_ttl")
 
 
 def _read_state(primary: Machine) -> _State:

@@ -1,13 +1,16 @@
-"""`litefs_deploy logs`: the journals of all machines as one log. It takes no lock."""
+"""`litefs_deploy logs`: the journals and Caddy's requests of all machines as one log. It takes no lock."""
 
 import json
 import math
 import re
+import string
 import subprocess
 import time
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Any, NamedTuple
+from urllib.parse import quote
 
 from django.core.management.base import CommandError
 
@@ -17,10 +20,13 @@ from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.machines.preflight import connect_to_deployed, find_deployed
+from litefs_django.system.threads import run_in_thread
 
 _DEFAULT_LINES = 100
 _MAX_LINES = 10**9  # journalctl reads an int of C
-_JOURNAL = ("journalctl", "--unit=litefs-site*", "--priority=info", "--output=json", "--output-fields=MESSAGE", "--all")
+_JOURNAL = ("journalctl", "--output=json", "--output-fields=MESSAGE,SYSLOG_IDENTIFIER", "--all")
+_QUERY = re.compile(r"""(/[^\s?"']*\?)[^\s"']+""")  # may have a signature or a token
+_OVERLAP = 100  # requests that may have arrived between the listing and the start of `tail`
 _AGE = re.compile(r"(\d{1,9}) *(s|m|min|h|d)", re.ASCII)
 _SECONDS = {"s": 1, "m": 60, "min": 60, "h": 3600, "d": 86400}
 
@@ -72,14 +78,14 @@ def _parse_time(text: str, option: str) -> float:
     return max(parse_moment(text, option).timestamp(), 1.0)
 
 
-class _JournalEntry(NamedTuple):
+class _Entry(NamedTuple):
     time: float
     node: str
     text: str
-    cursor: str  # its place in the machine's journal
+    cursor: str = ""  # its place in the machine's journal; "" for a request
 
     def __str__(self) -> str:
-        return f"{format_exactly(self.time)} {self.node} {self.text}"
+        return f"{format_exactly(self.time)} {self.node} {_QUERY.sub(r'\1...', self.text)}"
 
 
 def show_logs(cluster: Cluster, console: Console, node: str | None, selection: Selection, *, follows: bool) -> None:
@@ -90,38 +96,96 @@ def show_logs(cluster: Cluster, console: Console, node: str | None, selection: S
     if not node:
         for error in cluster.absent.values():
             console.note(str(error))
-    found = cluster.each(lambda machine: machine.ask(*_JOURNAL, *selection.as_arguments()), machines)
-    entries: list[_JournalEntry] = []
-    for machine, output in found.items():
-        # journalctl has printed the newest line first.
-        entries.extend(_parse_entries(machine, reversed(output.split("\n"))))
-    cursors = {entry.node: entry.cursor for entry in entries}  # of each machine's newest entry
+    logs = {machine: _Log(machine, is_verbose=console.verbosity > 1) for machine in machines}
+    found = cluster.each(lambda machine: logs[machine].read(selection), machines)
+    entries = [entry for own in found.values() for entry in own]
     for entry in sorted(entries, key=lambda entry: entry.time):
         console.note(str(entry))
     if follows and selection.until is None:
-        cluster.each(lambda machine: _follow(machine, console, cursors.get(machine.name)), machines)
+        cluster.each(lambda machine: logs[machine].follow(console), machines)
 
 
-def _follow(machine: Machine, console: Console, cursor: str | None) -> None:
-    """Print the lines after the `cursor`, or else the new ones. Raise DeployError if the connection breaks."""
-    start = ["--no-tail", f"--after-cursor={cursor}"] if cursor else ["--lines=0"]
-    command = machine.command(*_JOURNAL, "--follow", *start)
-    with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as process:
-        whole_lines = (line.decode() for line in process.stdout or () if line.endswith(b"\n"))
-        for entry in _parse_entries(machine, whole_lines):
+class _Log:
+    """The lines of the site on one machine. Without `is_verbose`, those of this package are only its problems."""
+
+    def __init__(self, machine: Machine, *, is_verbose: bool) -> None:
+        self._machine = machine
+        unit = machine.layout.UNIT
+        # Earlier machine formats give the site's output the same priority as ours.
+        priority = "info" if is_verbose or machine.facts.is_too_old else "notice"
+        self._journal = (*_JOURNAL, f"--unit={unit}.service", f"--unit={unit}-*", f"--priority={priority}")
+        # The ends of what `read` has found.
+        self._cursor = ""
+        self._last_request = 0.0
+
+    def read(self, selection: Selection) -> list[_Entry]:
+        """Return the selected lines, the oldest first."""
+        machine = self._machine
+        lines = machine.ask(*self._journal, *selection.as_arguments()).split("\n")
+        journal = list(self._parse_journal(reversed(lines)))  # journalctl has printed the newest line first
+        limits = (
+            f"{selection.since or 0:.0f}",
+            "" if selection.until is None else f"{selection.until:.3f}999",
+            # `follow` needs the last one in any case.
+            str(_MAX_LINES if selection.lines is None else max(selection.lines, 1)),
+        )
+        requests = list(self._parse_requests(machine.ask("recent_requests", *limits).split("\n")))
+        self._cursor = journal[-1].cursor if journal else ""
+        self._last_request = max((entry.time for entry in requests), default=selection.since or 0.0)
+        entries = sorted([*journal, *requests], key=lambda entry: entry.time)
+        return entries if selection.lines is None else entries[max(0, len(entries) - selection.lines) :]
+
+    def follow(self, console: Console) -> None:
+        """Print the lines after those of `read`. Raise DeployError if the connection breaks."""
+        machine = self._machine
+        start = ["--no-tail", f"--after-cursor={self._cursor}"] if self._cursor else ["--lines=0"]
+        tail = ("runuser", "--user=caddy", "--", "tail", "--follow=name", "--retry", f"--lines={_OVERLAP}")
+
+        def print_requests() -> None:
+            for entry in self._parse_requests(self._stream(console, *tail, str(machine.layout.REQUEST_LOG))):
+                if entry.time > self._last_request:
+                    console.note(str(entry))
+
+        if not machine.is_witness:
+            run_in_thread(print_requests)
+        for entry in self._parse_journal(self._stream(console, *self._journal, "--follow", *start)):
             console.note(str(entry))
-    if process.returncode:
-        console.note(f"Lost the log of {machine.name}.")  # the error appears only after all logs have ended
-        raise DeployError(f"Lost the log of {machine.name} (exit code {process.returncode}). Run the command again.")
+
+    def _stream(self, console: Console, *remote: str) -> Iterator[str]:
+        name = self._machine.name
+        with subprocess.Popen(
+            self._machine.command(*remote), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL
+        ) as process:
+            yield from (line.decode() for line in process.stdout or () if line.endswith(b"\n"))
+        if process.returncode:
+            console.note(f"Lost the log of {name}.")  # the error appears only after all logs have ended
+            raise DeployError(f"Lost the log of {name} (exit code {process.returncode}). Run the command again.")
+
+    def _parse_journal(self, lines: Iterable[str]) -> Iterator[_Entry]:
+        machine = self._machine
+        for fields in _parse_json(lines):
+            message = fields.get("MESSAGE") or ""
+            # The journal gives a list of bytes for text with control characters, which must not reach the terminal.
+            text = message if isinstance(message, str) else repr(bytes(message))[2:-1]
+            text = text.removeprefix(f"{machine.name} ")
+            label = fields.get("SYSLOG_IDENTIFIER")
+            if isinstance(label, str) and label != machine.layout.UNIT:
+                text = f"{label} | {text}"
+            yield _Entry(int(fields["__REALTIME_TIMESTAMP"]) / 1e6, machine.name, text, fields.get("__CURSOR", ""))
+
+    def _parse_requests(self, lines: Iterable[str]) -> Iterator[_Entry]:
+        """Yield lines like: GET /shop/?... 200 12 ms from 192.0.2.7. Caddy has removed the query."""
+        for fields in _parse_json(lines):
+            request = fields["request"]
+            path = quote(request["uri"], safe=string.punctuation).replace("?", "?...")
+            result = f"{fields['status']} {fields.get('total_ms', 1000 * fields['duration']):.0f} ms"
+            text = f"request | {request['method']} {path} {result} from {request['client_ip']}"
+            yield _Entry(fields["ts"], self._machine.name, text)
 
 
-def _parse_entries(machine: Machine, lines: Iterable[str]) -> Iterator[_JournalEntry]:
+def _parse_json(lines: Iterable[str]) -> Iterator[dict[str, Any]]:
+    """Skip a login script's text, and a line that a power cut has damaged."""
     for line in lines:
-        if not line.startswith("{"):
-            continue
-        fields = json.loads(line)
-        message = fields.get("MESSAGE") or ""
-        # The journal gives a list of bytes for text with control characters, which must not reach the terminal.
-        text = message if isinstance(message, str) else repr(bytes(message))[2:-1]
-        seconds = int(fields["__REALTIME_TIMESTAMP"]) / 1e6
-        yield _JournalEntry(seconds, machine.name, text.removeprefix(f"{machine.name} "), fields.get("__CURSOR", ""))
+        if line.startswith("{"):
+            with suppress(ValueError):
+                yield json.loads(line)

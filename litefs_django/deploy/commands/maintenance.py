@@ -63,7 +63,7 @@ def resync(cluster: Cluster, console: Console, /, name: str, **options: object) 
     if not machine.is_witness:
         size = int(sources[-1].ask("size_of_databases"))
         require_space(cluster, 2 * size, "A new copy needs", [machine])  # for the snapshot's file, and the database
-    kept = f"{layout.STATE}/before_resync/{datetime.now(UTC):%Y-%m-%dT%H%M%S}"
+    kept = f"{cluster.layout.STATE}/before_resync/{datetime.now(UTC):%Y-%m-%dT%H%M%S}"
     console.confirm(f"Replace the data of {name} with the primary's, and keep the old data in {kept}")
     with console.step(f"Stopping {name}"):
         machine.change("stop")
@@ -82,6 +82,8 @@ def _start(cluster: Cluster, console: Console, machine: Machine) -> None:
     """Start or restart the node, and wait until it serves, if it can have a majority."""
     newest = (cluster.newest or machine).facts
     with console.step(f"Starting {machine.name}"):
+        if not cluster.unfinished:
+            cluster.share_environment()
         needs_only_switch = machine.facts.current == newest.current and machine.facts.generation < newest.generation
         # With an older generation, the node would count as outdated, although it has the newest release.
         if needs_only_switch and not cluster.unfinished:
@@ -152,7 +154,8 @@ def change_secret(cluster: Cluster, console: Console, /, **options: object) -> N
     if begun is None or cluster.absent:
         console.confirm(
             f"The new secret goes to {names(cluster.machines)}. If one of them is stolen, remove or replace it first. "
-            "All nodes restart at once, so requests wait or fail for about 20 seconds.\nContinue"
+            f"All nodes restart at once, so requests wait or fail for about 20 seconds.{_warn_of_caddy(cluster)}"
+            "\nContinue"
         )
     secret = begun or secrets.token_hex(32)
 
@@ -175,5 +178,12 @@ def change_secret(cluster: Cluster, console: Console, /, **options: object) -> N
             cluster.wait_until_healthy(cluster.machines)
     console.note(
         "The cluster has a new secret. A lost machine still knows the site's data, its SECRET_KEY, and the values in "
-        f"{cluster.deploy.env_file}, such as the keys of the backup and of DNS. Change those, and deploy."
+        f"{cluster.deploy.env_file}, such as the keys of the backup and of DNS. Change those, and use "
+        f"`{console.command('send-secrets')}`."
     )
+
+
+def _warn_of_caddy(cluster: Cluster) -> str:
+    if not any(machine.facts.neighbours for machine in cluster.data_nodes):
+        return ""
+    return " Caddy restarts, too, which interrupts the machines' other sites for a moment."

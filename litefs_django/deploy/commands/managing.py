@@ -5,7 +5,6 @@ import sys
 from collections.abc import Sequence
 
 from litefs_django.deploy.machines.cluster import Cluster
-from litefs_django.deploy.machines.machine import MANAGE
 from litefs_django.deploy.machines.preflight import connect_to_deployed, find_deployed
 
 
@@ -22,5 +21,5 @@ def manage(cluster: Cluster, arguments: Sequence[str], node: str | None = None) 
     if arguments[:1] == ["dbshell"]:
         machine.ask("install_packages", "sqlite3")
     if sys.stdin.isatty() and sys.stdout.isatty():
-        return subprocess.call(machine.command(*MANAGE, *arguments, options=("-t", "-oLogLevel=ERROR")))
-    return machine.run(*MANAGE, *arguments, output=sys.stdout.buffer)
+        return subprocess.call(machine.command(*machine.manage_command, *arguments, options=("-t", "-oLogLevel=ERROR")))
+    return machine.run(*machine.manage_command, *arguments, output=sys.stdout.buffer)

@@ -12,9 +12,9 @@ from litefs_django.deploy.commands.deployment import Deployment
 from litefs_django.deploy.commands.first_summary import describe_omissions
 from litefs_django.deploy.commands.key_copy import check_own_key
 from litefs_django.deploy.commands.older_checkout import describe_lack
-from litefs_django.deploy.machines import firewalls, preflight
+from litefs_django.deploy.machines import firewalls, memory, preflight
 from litefs_django.deploy.machines.cluster import Cluster
-from litefs_django.deploy.machines.deployed_secrets import DeployedSecrets
+from litefs_django.deploy.machines.deployed_secrets import DeployedSecrets, describe_losses
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.machines.public_ports import ClosedPort
 from litefs_django.deploy.packing.environment_file import (
@@ -24,7 +24,6 @@ from litefs_django.deploy.packing.environment_file import (
     readable_variables,
 )
 from litefs_django.deploy.packing.release import RESERVED_NAMES, ReleaseBuilder
-from litefs_django.deploy.packing.rendering import render
 from litefs_django.deploy.packing.requirements import Requirements, find_requirements
 from litefs_django.deploy.project.project import Project
 from litefs_django.deploy.review.findings import Finding
@@ -53,7 +52,7 @@ def run_prechecks(deployment: Deployment, stack: ExitStack | None, choices: Choi
             newest = cluster.newest
             if newest is not None and preflight.has_domain(cluster, newest):
                 clearance.deployed_release = newest.read_release(newest.facts.current)
-                clearance.deployed = DeployedSecrets.read(newest, clearance.deployed_release)
+                clearance.deployed = DeployedSecrets.of(cluster, clearance.deployed_release)
         with refusals.collecting():
             clearance.checked = _check_site(deployment, clearance, requirements)
         if checking is not None:  # then `dropping` has started, too
@@ -63,6 +62,8 @@ def run_prechecks(deployment: Deployment, stack: ExitStack | None, choices: Choi
                 _check_drops(deployment, clearance, dropping.result())
             with refusals.collecting():
                 checking.result()
+                if clearance.checked is not None:
+                    memory.check_memory(cluster, memory.needs_of(cluster, clearance.checked.builder.site))
                 clearance.dns.check()
             with refusals.collecting():
                 _check_times(cluster, clearance)
@@ -105,8 +106,7 @@ def _check_drops(deployment: Deployment, clearance: Clearance, drops: list[Close
     def caddyfile_of(machine: Machine) -> str:
         if checked is None:  # the site does not load, so the need for port 80 is unknown
             return ""
-        values = {"site": checked.builder.site, "deploy": deployment.cluster.deploy, "node": machine.name}
-        return render(deployment.project, "public.Caddyfile", values)
+        return checked.builder.rendered[f"{machine.name}/public.Caddyfile"]
 
     firewalls.check_drops(drops, caddyfile_of)
 
@@ -248,7 +248,7 @@ def _check_secrets(deployment: Deployment, clearance: Clearance, *, has_approval
     if changed:
         console.note(f"{env_file} changes these variables: {', '.join(changed)}")
     if losses := deployed.losses(new, key_names):
-        problem = f"{env_file} may be an old file. It would {'; and '.join(losses)}."
+        problem = describe_losses(env_file, losses)
         fix = (
             "Correct the file, or move it away to keep the machines' variables. If the change is intended, add "
             "--replace-secrets."

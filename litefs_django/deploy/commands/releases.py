@@ -27,8 +27,8 @@ def list_releases(deployment: Deployment, /, **options: object) -> None:
     history = History(cluster)
     entries = [*_find_unlisted(cluster, history), *history.entries]
     rows = [_as_row(entry) for entry in reversed(entries)]
-    running = next((row for row in rows if row[2] == history.deployed), None)
-    if running is not None and running[3] == Outcome.SERVED:
+    running = next((row for row in rows if row[2] == history.deployed and row[3] == Outcome.SERVED), None)
+    if running is not None:
         running[3] = "current"
     if cluster.is_locked_by_other and rows and rows[0][3] == Outcome.UNFINISHED:
         rows[0][3] = "in progress"

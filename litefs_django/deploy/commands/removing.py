@@ -4,7 +4,6 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 
 from litefs_django.db.used_ids import MAY_BE_REUSED
-from litefs_django.deploy import layout
 from litefs_django.deploy.commands.deployment import Deployment
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.console import Console
@@ -30,8 +29,8 @@ def remove(deployment: Deployment, names: Sequence[str]) -> None:
     """Take these machines out of the cluster, of the settings, and of the deployed release."""
     if set(deployment.cluster.deploy.data_nodes) <= set(names):
         raise DeployError(
-            f"{names[-1]} is the last machine with data. To shut the site down, get its data with "
-            f"`{deployment.console.command('download')}`, and turn the machine off."
+            f"{names[-1]} is the last machine with data. To shut the site down, use "
+            f"`{deployment.console.command('uninstall')}`."
         )
     file, remaining = _settings_without(deployment, names)
     with deployment.locks() as stack:
@@ -114,7 +113,7 @@ def check_voters(cluster: Cluster, console: Console, names: Sequence[str]) -> No
 def _check_lost(cluster: Cluster, survivor: Machine, remaining: Collection[str]) -> None:
     """Raise DeployError if the node of a machine that is to be given up runs. There could be two primaries."""
     known = preflight.known_addresses(cluster).items()
-    lost = {f"{address}/{layout.RELAY_PORT}": name for name, address in known if name not in remaining}
+    lost = {f"{address}/{cluster.layout.RELAY_PORT}": name for name, address in known if name not in remaining}
     failing = survivor.ask("failing_ports", *lost).split() if lost else []
     running = [name for target, name in lost.items() if target not in failing]
     if running:
@@ -184,7 +183,7 @@ class _Removal:
         if cluster.primary is None:
             _check_lost(cluster, survivors[0], self._remaining.machines)
             environment_file = self._remaining.environment_path(self._deployment.project)
-            if warning := describe_survivors(cluster, self._history.deployed, environment_file):
+            if warning := describe_survivors(cluster, environment_file):
                 console.note(warning)
             lost = [name for name in cluster.deploy.machines if name not in self._remaining.machines]
             removal = f" This removes {', '.join(lost)} from {self._file.path.name}." if lost else ""
@@ -212,7 +211,7 @@ class _Removal:
         primary = cluster.wait_for_primary()
         if history.has_unsettled_data:
             raise DeployError("The site has a primary again, but saves nothing yet.")
-        page = page_arguments(release) | {"path": ""}  # only the migrations matter, so request no page
+        page = page_arguments(cluster, release) | {"path": ""}  # only the migrations matter, so request no page
         if not primary.task(release.id, "trial", **page).get("has_later_migrations"):
             return
         known = primary.task(release.id, "known_migrations")

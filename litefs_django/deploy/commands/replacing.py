@@ -7,10 +7,10 @@ from litefs_django.deploy.commands.deployment import Deployment
 from litefs_django.deploy.common.intent import DEPLOY
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
-from litefs_django.deploy.machines import health, preflight
+from litefs_django.deploy.machines import health, memory, preflight
 from litefs_django.deploy.machines.certificates import open_to_visitors
 from litefs_django.deploy.machines.cluster import Cluster
-from litefs_django.deploy.machines.machine import RELEASES, Machine
+from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.rollout import installing
 from litefs_django.deploy.rollout.dns_setup import DnsSetup
@@ -27,8 +27,8 @@ def replace_machines(deployment: Deployment, /, *, names: Sequence[str], **optio
     with deployment.locks() as stack:
         with console.step("Checking the machines"):
             cluster.connect(stack)
-            _check_replacement(cluster, console, names)
             preflight.check_upgraded(cluster.machines)
+            _check_replacement(cluster, console, names)
         deployment.note_machines("Start it, or replace it, too.")
         history = History(cluster)
         for machine in map(cluster.find, names):
@@ -59,8 +59,7 @@ def catch_up(deployment: Deployment, machine: Machine) -> Release:
     assert cluster.newest is not None
     newest = cluster.newest.facts
     release = cluster.newest.read_release(newest.current)
-    _check_same_nodes(cluster, release)
-    _use_deployed_domains(cluster, release)
+    use_deployed_settings(cluster, release)
     for other in cluster.machines:
         preflight.check_owner(cluster, other)  # one that was locked out must not get the new secret
     has_dns = any(other.facts.has_dns for other in cluster.machines if not cluster.is_outdated(other))
@@ -98,9 +97,9 @@ def _check_replacement(cluster: Cluster, console: Console, names: Sequence[str])
     if intent is not None and not intent.is_done and intent.action != "replace":
         raise DeployError("`litefs_deploy replace` cannot run while another command is unfinished.")
     release = cluster.newest.read_release(cluster.newest.facts.current)
-    _check_same_nodes(cluster, release)
-    _use_deployed_domains(cluster, release)
+    use_deployed_settings(cluster, release)
     preflight.check_all(cluster, lambda warning: console.note(f"Warning: {warning}"))
+    memory.check_memory(cluster, release.memory)
     survivors = [machine for machine in cluster.machines if machine.facts.generation]
     if cluster.primary is None and not cluster.has_majority(survivors):
         command = console.command("abandon-lost")
@@ -117,13 +116,16 @@ def _check_same_nodes(cluster: Cluster, release: Release) -> None:
     assert cluster.newest is not None
     for machine in cluster.machines:
         # The manifest does not name the witnesses, but packing/release.py renders no Caddyfile for them.
-        is_witness = not cluster.newest.ask("content", f"{RELEASES}/{release.id}/{machine.name}/Caddyfile")
+        is_witness = not cluster.newest.ask(
+            "content", f"{cluster.layout.RELEASES}/{release.id}/{machine.name}/Caddyfile"
+        )
         if machine.is_witness != is_witness:
             raise DeployError(f'{machine.name} must keep its role. Undo the change of LITEFS_DEPLOY["WITNESSES"].')
 
 
-def _use_deployed_domains(cluster: Cluster, release: Release) -> None:
-    """Continue with the deployed domains and DNS provider. The checkout may have others, which are not deployed."""
+def use_deployed_settings(cluster: Cluster, release: Release) -> None:
+    """Continue with the deployed domains and DNS provider. The checkout may have others, but not other nodes."""
+    _check_same_nodes(cluster, release)
     has_dns = any(machine.facts.has_dns for machine in cluster.machines)
     dns = cluster.deploy.dns if has_dns else None
     cluster.restrict_to(replace(cluster.deploy, domains=health.domains_of(release), dns=dns))

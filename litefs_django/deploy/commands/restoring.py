@@ -6,7 +6,7 @@ from pathlib import Path
 
 from litefs_django.deploy import layout
 from litefs_django.deploy.commands.undo import describe_undo
-from litefs_django.deploy.common.kept_copy import is_copy_name
+from litefs_django.deploy.common.kept_copy import OF_PRODUCTION, is_copy_name
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines.cluster import Cluster
@@ -44,17 +44,26 @@ def list_copies(cluster: Cluster, console: Console) -> None:
 class Restore:
     """A restore to the moment or the copy that the owner has `typed`. Only `run` changes the machines.
 
-    `options` choose the deployment in the command that undoes the restore.
+    `options` choose the deployment in the command that undoes the restore. With `is_approved`, the owner has agreed to
+    the loss of the present data.
     """
 
     def __init__(
-        self, cluster: Cluster, console: Console, typed: str, temporary: Path, options: Sequence[str] = ()
+        self,
+        cluster: Cluster,
+        console: Console,
+        typed: str,
+        temporary: Path,
+        options: Sequence[str] = (),
+        *,
+        is_approved: bool = False,
     ) -> None:
         self._cluster = cluster
         self._console = console
         self._typed = typed
         self._temporary = temporary
         self._options = options
+        self._is_approved = is_approved
         # This reads the status, which the history needs.
         self.primary = cluster.require_primary()
         self._history = History(cluster)
@@ -88,6 +97,8 @@ class Restore:
 
     def find_earlier(self, nodes: list[str]) -> str:
         """Return the release for data from before the current one's migrations, or ""."""
+        if is_copy_name(self.moment) and self.moment.endswith(OF_PRODUCTION):  # staging exists to try them
+            return ""
         earlier = self.last.target if self._continues_last else self._previous
         if earlier in ("", self.current) or self._cluster.is_too_old(earlier):
             return ""
@@ -131,11 +142,6 @@ class Restore:
         console = self._console
         primary = self.primary
         release = self._install(self.current)
-        if not release.can_pause:  # the same releases lack the task `import_restored`
-            raise DeployError(
-                "The site's release has an earlier litefs_django, which this version cannot restore. Nothing has "
-                "changed. Deploy the same code once with this version, or restore with the earlier one."
-            )
         is_from_copy = is_copy_name(self.moment)
         if is_from_copy:
             fetch_copy(self._cluster, console, self.moment, primary, self._temporary)
@@ -144,10 +150,12 @@ class Restore:
                 copies = from_json(_Copies, primary.task(release.id, "restore_kept", name=self.moment))
             else:
                 copies = from_json(_Copies, primary.task(release.id, "restore_copies", moment=self.moment))
-            size = int(primary.ask("size_of", str(layout.RESTORED)))
+            size = int(primary.ask("size_of", str(self._cluster.layout.RESTORED)))
             require_space(self._cluster, 2 * size, "The restore needs")  # for the transaction, and the database
             fits = _fits(primary, release.id)
-            has_uploads = release.shares_uploads and check_uploads(self._cluster, release, layout.RESTORED)
+            has_uploads = release.shares_uploads and check_uploads(
+                self._cluster, release, self._cluster.layout.RESTORED
+            )
         self._confirm_repetition(copies.moment)
         console.note("\n".join(copies.lines))
         if has_uploads:
@@ -157,7 +165,8 @@ class Restore:
             current = release
             release, previous = self._choose_for_older_data(current)
             self._try_migrations(current, will_apply=release is current)
-        self._confirm(release, replaces_secrets=replaces_secrets)
+        if not self._is_approved:
+            self._confirm(release, replaces_secrets=replaces_secrets)
 
         # After an attempt that has left the primary pinned, only its moment is from before the first import.
         may_be_half_restored = self._history.has_unsettled_data and primary.facts.is_pinned
@@ -263,11 +272,11 @@ class Restore:
 
 def _fits(machine: Machine, release: str) -> bool:
     """Return True if the restored copies have all migrations of this release."""
-    return bool(machine.task_on_copies(release, layout.RESTORED, "is_migrated"))
+    return bool(machine.task_on_copies(release, machine.layout.RESTORED, "is_migrated"))
 
 
 def _is_too_new(machine: Machine, current: str, older: str) -> bool:
     """Return True if the copies have some of the current release's migrations, with which the older one cannot run."""
     known = machine.task(older, "known_migrations")
-    way = from_json(WayBack, machine.task_on_copies(current, layout.RESTORED, "plan_way_back", known=known))
+    way = from_json(WayBack, machine.task_on_copies(current, machine.layout.RESTORED, "plan_way_back", known=known))
     return bool(way.names or way.obstacles)

@@ -13,7 +13,9 @@ from litefs_django.deploy.commands.deployment import Deployment
 from litefs_django.deploy.commands.prechecks import run_prechecks
 from litefs_django.deploy.common.intent import Origin
 from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.machines.environment import Environment
 from litefs_django.deploy.machines.machine import names
+from litefs_django.deploy.machines.memory import needs_of
 from litefs_django.deploy.packing.release import Release, ReleaseBuilder
 from litefs_django.deploy.packing.uv_runner import without_passwords
 from litefs_django.deploy.project.first_settings import MAIL_ADMINS
@@ -62,10 +64,10 @@ def deploy(deployment: Deployment, choices: Choices) -> None:
         secrets = installing.cluster_secrets(cluster)
         if copies_key and key_copy.save_copy(deployment, secrets["SECRET_KEY"]):
             _add_key(checked.builder, secrets)
-        release = _pack(deployment, clearance, checked.builder, secrets, origin)
+        release = _pack(deployment, checked.builder, secrets, origin)
         if clearance.deployed_release is not None:
             check_sharing(deployment.console, clearance.deployed_release, release, "Deploy nevertheless")
-            check_unlisted(deployment.console, clearance.deployed_release, release)
+            check_unlisted(cluster, deployment.console, clearance.deployed_release, release)
         installing.enroll_machines(cluster, secrets)
         backup = redacted(deployment.loaded.values["LITEFS"].get("BACKUP") or "BACKUP")
         rollout = Rollout(
@@ -76,6 +78,7 @@ def deploy(deployment: Deployment, choices: Choices) -> None:
             origin=origin,
             archive=deployment.temporary / _ARCHIVE,
             site=site,
+            environment=_new_environment(deployment, clearance, checked.builder),
             dns=clearance.dns,
             data=data if copies_data else None,
             backup=backup if "backup" in site.extras else None,
@@ -116,11 +119,14 @@ def plan(deployment: Deployment, choices: Choices) -> None:
     if cluster.newest is None:
         lines = _plan_first_deploy(deployment, data, choices.copy_data)
     else:
-        release = _pack(deployment, clearance, checked.builder, secrets, origin)
+        release = _pack(deployment, checked.builder, secrets, origin)
         if clearance.deployed_release is not None:
             _plan_sharing(deployment, clearance.deployed_release, release)
         ttl = checked.builder.site.node_settings.get('LITEFS["LEASE_TTL"]', "")  # as in the release's file "lease_ttl"
-        lines = dry_run.plan_deploy(cluster, release, ttl, checked.loader, keeps_serving=choices.keep_serving)
+        is_new = _new_environment(deployment, clearance, checked.builder) is not None
+        lines = dry_run.plan_deploy(
+            cluster, release, ttl, checked.loader, keeps_serving=choices.keep_serving, has_new_variables=is_new
+        )
     dry_run.print_plan(cluster, deployment.console, lines)
 
 
@@ -172,7 +178,7 @@ def _print_additions(deployment: Deployment, clearance: Clearance, *, copies_key
 
 
 def _add_key(builder: ReleaseBuilder, secrets: dict[str, str]) -> None:
-    """Give the release the file's new variable. Otherwise, the next deploy would restart the nodes for it."""
+    """Give the site the file's new variable. Otherwise, the next deploy would restart the nodes for it."""
     environment = {**builder.site.environment, "SECRET_KEY": secrets["SECRET_KEY"]}
     builder.site = replace(builder.site, environment=environment)
 
@@ -185,12 +191,19 @@ def _note_origin(deployment: Deployment, builder: ReleaseBuilder) -> Origin:
     return older_checkout.as_origin(commit)
 
 
-def _pack(
-    deployment: Deployment, clearance: Clearance, builder: ReleaseBuilder, secrets: dict[str, str], origin: Origin
-) -> Release:
+def _pack(deployment: Deployment, builder: ReleaseBuilder, secrets: dict[str, str], origin: Origin) -> Release:
     """Write the release to `_ARCHIVE` in the temporary directory."""
-    replaced = clearance.deployed.replaced_after(builder.site.environment) if clearance.deployed else []
-    return builder.write(deployment.temporary / _ARCHIVE, secrets["LITEFS_SECRET"], replaced, origin)
+    needs = needs_of(deployment.cluster, builder.site)
+    return builder.write(deployment.temporary / _ARCHIVE, secrets["LITEFS_SECRET"], needs, origin)
+
+
+def _new_environment(deployment: Deployment, clearance: Clearance, builder: ReleaseBuilder) -> Environment | None:
+    """Return the variables of this deploy; None if the site has them already."""
+    variables = builder.site.environment
+    present = deployment.cluster.environment
+    if present.serial and present.variables == variables:
+        return None
+    return clearance.deployed.replace_by(variables) if clearance.deployed else Environment(variables)
 
 
 def _plan_sharing(deployment: Deployment, deployed: Release, release: Release) -> None:

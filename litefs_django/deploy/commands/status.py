@@ -17,7 +17,8 @@ from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.cluster_status import NOT_RUNNING, Status
 from litefs_django.deploy.machines.diagnosis import find_problems
 from litefs_django.deploy.machines.kept_copies import describe_newest_daily
-from litefs_django.deploy.machines.machine import MANAGE, Machine, names
+from litefs_django.deploy.machines.machine import Machine, names
+from litefs_django.deploy.machines.neighbours import describe_lost_nodes, describe_neighbours
 from litefs_django.deploy.machines.preflight import deployed_machines
 from litefs_django.deploy.machines.verdict import describe_release, print_verdict
 from litefs_django.deploy.packing.python_build import describe_age
@@ -44,6 +45,9 @@ def show_status(cluster: Cluster, console: Console) -> int:
     """Print the releases, what each machine does, and the problems. Return 1 if the site is not healthy."""
     _survey(cluster)
     machines = deployed_machines(cluster)
+    if all(machine.facts.is_off for machine in machines):
+        console.note(f"The site is uninstalled. Its data is on {names(machines)}, and a deploy brings it back.")
+        return 1
     origins = run_in_thread(partial(_read_origins, cluster, machines))
     copies = run_in_thread(partial(_describe_kept_copies, machines))
     release = machines[0].read_release(machines[0].facts.current)
@@ -52,6 +56,8 @@ def show_status(cluster: Cluster, console: Console) -> int:
     visit = run_in_thread(partial(health.visit_site, cluster, release, hanging=hanging))
     daily = run_in_thread(partial(describe_newest_daily, cluster)) if release.has_backup is False else None
     _show_machines(cluster, console, release, origins.result())
+    if neighbours := describe_neighbours(cluster):
+        console.note(neighbours)
     if daily is not None:
         console.note(daily.result())
     for line in (*_describe_data(cluster.status), *copies.result()):
@@ -170,7 +176,7 @@ def _describe_kept_copies(machines: Sequence[Machine]) -> list[str]:
 
 def _show_tables(console: Console, machines: Sequence[Machine]) -> None:
     node = next((machine for machine in machines if machine.facts.service == "active"), machines[0])
-    text = node.call(*MANAGE, "litefs_status", may_fail=True)
+    text = node.call(*node.manage_command, "litefs_status", may_fail=True)
     # Leave out its verdict, the last paragraph, which covers only the nodes. Deployed releases cannot omit it.
     tables = text.decode(errors="replace").strip().rpartition("\n\n")[0]
     console.note(f"{tables}\n\n")
@@ -179,6 +185,7 @@ def _show_tables(console: Console, machines: Sequence[Machine]) -> None:
 def _describe_conditions(cluster: Cluster, console: Console, release: Release) -> Iterator[str]:
     if cluster.is_locked_by_other:
         yield "Another command of litefs_deploy is running, so the problems may be temporary."
+    yield from describe_lost_nodes(cluster)
     if release.python and (age := describe_age(release.python, date.today())):
         yield (
             f"{age} apt does not update it. Run `{console.command('--update-requirements')}`, without a patch number "
@@ -189,7 +196,7 @@ def _describe_conditions(cluster: Cluster, console: Console, release: Release) -
     elif not cluster.absent and not any(map(cluster.is_outdated, cluster.machines)):
         for machine in needing_restart(cluster.running, release):
             command = console.command("restart", machine.name)
-            yield f"{machine.name} still uses earlier settings of LITEFS, or earlier packages. Run `{command}`."
+            yield f"{machine.name} still uses earlier settings, variables or packages. Run `{command}`."
 
 
 def _find_idle_servers(cluster: Cluster) -> list[str]:

@@ -5,7 +5,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from litefs_django.deploy import layout
 from litefs_django.deploy.common.intent import Intent
 from litefs_django.deploy.common.kept_copy import BEFORE_RESTORE, copy_name, is_copy_name
 from litefs_django.deploy.errors import DeployError
@@ -15,7 +14,6 @@ from litefs_django.deploy.machines.machine import Machine
 from litefs_django.system.json_records import from_json
 
 _BACKUP_TIMEOUT = 30  # seconds
-_KEPT = layout.STATE / "litefs/replaced"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -29,7 +27,8 @@ class _Check:
 
 def describe_undo(cluster: Cluster, primary: Machine, intent: Intent, options: Sequence[str]) -> str:
     """Return the advice that undoes a restore. `options` choose the deployment in its command."""
-    copies = f"The machine that was the primary keeps the replaced data in {_KEPT}, for litefs_import."
+    place = cluster.layout.STATE / "litefs/replaced"
+    copies = f"The machine that was the primary keeps the replaced data in {place}, for litefs_import."
     if not intent.undo_second:
         return f"Warning: the moment that undoes this restore was not recorded. {copies}"
     moment = datetime.fromtimestamp(intent.undo_second, UTC).isoformat(" ")

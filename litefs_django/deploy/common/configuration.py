@@ -12,10 +12,13 @@ from pathlib import Path
 from typing import Any
 
 from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.layout import FIRST_SITE, NODE_PORTS, SiteLayout
 
 _LABEL = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
 _DOMAIN = rf"({_LABEL}\.)+[a-z]([a-z0-9-]{{0,61}}[a-z0-9])"
 _DESTINATION = r"(?!-)[\w.@:/\[\]-]+"  # ssh would take a leading hyphen for an option
+# These follow "litefs-" in the names of what all sites share.
+_TAKEN_NAMES = ("certificates", "deploy", "dns", "firewall", "machine", "updates")
 _UPLOADS = r"(?=.)((?!\.\.?/)[^/*\0]+/)*([^/*\0]+\.\w+)?"  # a directory with a final slash, or a file with a suffix
 
 
@@ -27,6 +30,9 @@ class DeploySettings:
     redirects: dict[str, str] = field(default_factory=dict)
     machines: dict[str, str]
     witnesses: list[str] = field(default_factory=list)
+    site: str = FIRST_SITE
+    port: int = NODE_PORTS[0]
+    memory: int | None = None  # megabytes
     dns: str | None = None
     dns_ttl: int = 60
     balancer: bool = False
@@ -46,6 +52,10 @@ class DeploySettings:
         return project / Path(self.env_file).expanduser()
 
     @property
+    def layout(self) -> SiteLayout:
+        return SiteLayout(self.site, self.port)
+
+    @property
     def data_nodes(self) -> list[str]:
         return [name for name in self.machines if name not in self.witnesses]
 
@@ -62,6 +72,11 @@ def _matches(pattern: str) -> Callable[[object], bool]:
 
 def is_domain(value: object) -> bool:
     return _matches(_DOMAIN)(value)
+
+
+def is_site_name(value: object) -> bool:
+    """A hyphen would make one site's units look like those of another."""
+    return _matches("[a-z][a-z0-9]{0,15}")(value) and value not in _TAKEN_NAMES
 
 
 def _is_command(value: object) -> bool:
@@ -111,6 +126,15 @@ _KEYS: dict[str, tuple[Callable[[object], bool], str]] = {
         "such as a key, into ~/.ssh/config",
     ),
     "WITNESSES": (_list_of(_matches(_LABEL)), "a list of names in MACHINES"),
+    "SITE": (is_site_name, f"up to 16 lower-case letters and digits, like 'shop', but not {', '.join(_TAKEN_NAMES)}"),
+    "PORT": (
+        lambda value: type(value) is int and value in NODE_PORTS[::2],
+        f"an even number from {NODE_PORTS[0]} to {NODE_PORTS[-2]}",
+    ),
+    "MEMORY": (
+        lambda value: value is None or (type(value) is int and 100 <= value <= 10**6),
+        "a number of megabytes from 100 upwards, like 600, or None",
+    ),
     "DNS": (
         lambda value: value is None or _matches(r"[a-z][a-z0-9]*")(value),
         "the name of a provider of dns-lexicon in lower case, like 'cloudflare' or 'hetzner', or None",

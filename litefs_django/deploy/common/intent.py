@@ -17,6 +17,7 @@ _NOUNS = {
     "abandon-lost": "run of abandon-lost",
     "change-cluster-secret": "change of the secret",
     "replace": "replacement",
+    "send-secrets": "change of the variables",
 }
 
 
@@ -85,7 +86,7 @@ class Intent:
         if self.removes_machines:
             # A removal keeps the deployed code. If that has not served, its way back is the last good release.
             return self.previous != self.last_good
-        if self.action == "replace":
+        if self.action in ("replace", "send-secrets"):
             return True
         return self.goes_back and self.target in (self.last_good, self.earlier)
 

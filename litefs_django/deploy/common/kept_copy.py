@@ -19,6 +19,7 @@ MANIFEST = ".manifest.json"  # no database's name begins with a dot
 DAILY = "daily"
 BEFORE_MIGRATION = "before-migration"
 BEFORE_RESTORE = "before-restore"
+OF_PRODUCTION = "production"  # for another deployment
 
 NO_BACKUP = (
     "The site has no backup, so it can return only to a copy. `litefs_deploy restore` without a time lists them. For "

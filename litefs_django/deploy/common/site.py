@@ -6,10 +6,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
+from litefs_django.conf.settings import LiteFSSettings
 from litefs_django.deploy.common.configuration import DeploySettings
 
 # Each hour of each day. With a zone, systemd would skip the hour that is repeated in autumn.
 _ALL_DAY = re.compile(r"minutely|hourly|(\*-\*-\* +)?\*:\S+", re.IGNORECASE)
+# Bytes, without the processes that load the site. tests/system/deploy/test_neighbours.py compares them with real nodes.
+_NODE_MEMORY = 170 * 10**6
+_WITNESS_MEMORY = 80 * 10**6
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -31,6 +35,7 @@ class SiteSettings:
     has_outside_uploads: bool = False  # the default storage is neither on the disk nor in the database, like S3
     has_alerts: bool = False
     time_zone: str = ""
+    process_size: int = 0  # the bytes of a process that has loaded the site
     shared: Mapping[str, str] = field(default_factory=dict)  # the path in the deployed directory, by name
 
 
@@ -44,10 +49,31 @@ class Site(SiteSettings):
     import_paths: Sequence[str]  # relative to the deployed directory
     missing_workers: Sequence[str] = ()  # the commands that the site's queues need, and WORKERS lacks
 
+    def memory(self, node: str, cores: int) -> int:
+        """Return the bytes that this node needs on a machine with so many cores. Any node may become the primary."""
+        if node in self.deploy.witnesses:
+            return _WITNESS_MEMORY
+        if self.deploy.memory:
+            return self.deploy.memory * 10**6
+        named = self.environment.get("WEB_CONCURRENCY", "")
+        servers = int(named) if named.isdecimal() else min(cores or 1, 4)  # as in gunicorn.conf.py-tpl
+        return _NODE_MEMORY + self.process_size * (servers + len(self.deploy.workers))
+
     @property
     def schedule(self) -> dict[str, str]:
         """The time of each scheduled command, with `time_zone` if it needs one."""
         return {command: in_zone(when, self.time_zone) for command, when in self.deploy.schedule.items()}
+
+
+def needed_extras(litefs: LiteFSSettings) -> list[str]:
+    """Return the extras of this package that the machines need for these settings."""
+    extras = {"backup": litefs.backup, "prometheus": litefs.metrics, "alerts": litefs.alerts and litefs.alerts.urls}
+    return [name for name, is_used in extras.items() if is_used]
+
+
+def has_alerts(litefs: LiteFSSettings) -> bool:
+    alerts = litefs.alerts
+    return bool(alerts and (alerts.mail_admins or alerts.urls or alerts.heartbeat_url))
 
 
 def _lacks_zone(when: str) -> bool:

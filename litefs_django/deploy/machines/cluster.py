@@ -16,7 +16,8 @@ from litefs_django.deploy.common.intent import DEPLOY, Intent, Origin, as_unfini
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines.cluster_status import NOT_RUNNING
-from litefs_django.deploy.machines.facts import Retired
+from litefs_django.deploy.machines.environment import Environment
+from litefs_django.deploy.machines.facts import Facts, Retired
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.packing.release import Release
 from litefs_django.health.rules import Problem, Rule, join_by_cause
@@ -37,7 +38,11 @@ class Cluster:
 
     def __init__(self, deploy: DeploySettings, console: Console) -> None:
         self.deploy = deploy
-        self.machines = [Machine(name, to, is_witness=name in deploy.witnesses) for name, to in deploy.machines.items()]
+        self.layout = deploy.layout
+        self.machines = [
+            Machine(name, destination, is_witness=name in deploy.witnesses, layout=self.layout)
+            for name, destination in deploy.machines.items()
+        ]
         self.absent: dict[Machine, Unreachable] = {}
         self.status = NOT_RUNNING
         self.is_abandoning = False  # True once the owner has given up the lost machines (commands/removing.py)
@@ -174,6 +179,36 @@ class Cluster:
         """A machine that has taken part in the last deploy; None before the first one."""
         switched = [machine for machine in self.machines if machine.facts.generation]
         return max(switched, key=lambda machine: machine.facts.generation, default=None)
+
+    @property
+    def environment(self) -> Environment:
+        """The site's variables. Those of a machine that has missed a switch do not count."""
+        every = (machine.facts for machine in self.machines)
+        return max(every, key=lambda facts: (facts.generation, facts.environment.serial), default=Facts()).environment
+
+    def share_environment(self, new: Environment | None = None) -> None:
+        """Give all machines the site's variables, or make `new` these. A server takes them at its next switch."""
+        if new is not None:
+            if (intent := self.intent) and intent.last_good not in ("", intent.target):
+                new = new.keeping(self.environment, intent.last_good)  # a failure returns to that release
+            highest = max(machine.facts.environment.serial for machine in self.machines)
+            self._store_environment("use_environment", replace(new, serial=max(highest + 1, int(time.time()))))
+        elif self.environment.serial:
+            self._store_environment("write_environment", self.environment)
+
+    def drop_leaving_variables(self, serving: str) -> None:
+        """Remove the variables that only another release gets. The serial stays, because this one never had them."""
+        if self.environment.leaving_release not in ("", serving):
+            self._store_environment("write_environment", replace(self.environment, leaving={}, leaving_release=""))
+
+    def _store_environment(self, function: str, environment: Environment) -> None:
+        def store(machine: Machine) -> None:
+            machine.change(function, data=environment.as_script())
+            is_old = machine.facts.has_old_variables or machine.facts.environment.serial != environment.serial
+            machine.facts = replace(machine.facts, environment=environment, has_old_variables=is_old)
+
+        lacking = [machine for machine in self.machines if machine.facts.environment != environment]
+        self.each(store, lacking, may_die=True)
 
     @property
     def retired(self) -> set[Retired]:

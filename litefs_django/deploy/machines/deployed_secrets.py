@@ -2,47 +2,43 @@
 
 import hmac
 import json
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from litefs_django.deploy.common.task_results import read_result
-from litefs_django.deploy.machines.machine import Machine
-from litefs_django.deploy.packing.environment_file import from_shell
+from litefs_django.deploy.machines.cluster import Cluster
+from litefs_django.deploy.machines.environment import Environment
 from litefs_django.deploy.packing.release import Release
 
 _SETTINGS_TIMEOUT = 30.0  # seconds; settings that hang may be the reason for a rollback
+OLD_FILE_FIX = "Correct the file. If the change is intended, add --replace-secrets."
 
 
-def read_variables(machine: Machine, release: str) -> dict[str, str]:
-    """Return the variables of the environment file that a stored release was deployed with."""
-    return from_shell(machine.ask("release_file", release, "environment"))
+def read_keys(call: Callable[..., str], release: str) -> list[str]:
+    """Return the release's SECRET_KEY, and then its fallbacks. Raise DeployError if its settings do not load.
 
-
-def read_keys(machine: Machine, release: str) -> list[str]:
-    """Return the release's SECRET_KEY, and then its fallbacks. Raise DeployError if its settings do not load."""
+    `call` is a machine's `ask`, or its `change` for the variables that this command is trying.
+    """
     timeout = ("timeout", "--signal=KILL", str(_SETTINGS_TIMEOUT))
-    output = machine.ask("run", release, *timeout, "python", "-m", "litefs_django.deploy.on_machine.secret_keys")
+    output = call("run", release, *timeout, "python", "-m", "litefs_django.deploy.on_machine.secret_keys")
     return list(read_result(output))
 
 
 @dataclass(frozen=True)
 class DeployedSecrets:
-    """The variables of the deployed release, and the SECRET_KEY that the first deploy has generated.
-
-    `replaced` has keyed digests of the values that earlier deploys have replaced. They reveal an old file.
-    """
+    """The site's variables, and the SECRET_KEY that the first deploy has generated."""
 
     variables: Mapping[str, str]
-    replaced: Sequence[str]
+    replaced: Sequence[str]  # as in `Environment`
     generated_key: str
-    cluster_secret: str
 
     @classmethod
-    def read(cls, machine: Machine, release: Release) -> DeployedSecrets:
-        """Return the secrets of the machine's current release."""
-        facts = machine.facts
-        variables = read_variables(machine, facts.current)
-        return cls(variables, release.replaced_secrets, facts.secret_key, facts.litefs_secret)
+    def of(cls, cluster: Cluster, release: Release) -> DeployedSecrets:
+        """Return the secrets of a site that runs this release."""
+        assert cluster.newest is not None
+        environment = cluster.environment
+        replaced = environment.replaced if environment.serial else release.replaced_secrets
+        return cls(environment.variables, replaced, cluster.newest.facts.secret_key)
 
     def changed(self, new: Mapping[str, str]) -> list[str]:
         """Return the names of the variables that are added, changed or removed. The generated key is a default."""
@@ -79,20 +75,17 @@ class DeployedSecrets:
         # The variable is new, so the site has used the machines' variable SECRET_KEY (litefs_settings.py-tpl).
         return key != self.variables.get("SECRET_KEY", self.generated_key)
 
-    def replaced_after(self, new: Mapping[str, str]) -> list[str]:
-        """Return `replaced` for a release with these variables."""
+    def replace_by(self, new: Mapping[str, str]) -> Environment:
+        """Return the environment with these variables, which remembers the present values."""
         known = _digests(self.generated_key, self.variables).union(self.replaced)
-        return sorted(known - self._stored_forms(new))
+        return Environment(new, sorted(known - _digests(self.generated_key, new)))
 
     def _was_replaced(self, name: str, value: str) -> bool:
-        return not self._stored_forms({name: value}).isdisjoint(self.replaced)
+        return not _digests(self.generated_key, {name: value}).isdisjoint(self.replaced)
 
-    def _stored_forms(self, variables: Mapping[str, str]) -> set[str]:
-        """Return the digests that `replaced` may have for these variables.
 
-        Machine format 10 and older use the cluster's secret as the key. A digest cannot be converted.
-        """
-        return _digests(self.generated_key, variables) | _digests(self.cluster_secret, variables)
+def describe_losses(env_file: str, losses: Sequence[str]) -> str:
+    return f"{env_file} may be an old file. It would {'; and '.join(losses)}."
 
 
 def _digests(key: str, variables: Mapping[str, str]) -> set[str]:

@@ -23,7 +23,7 @@ _CONSEQUENCES = (Rule.NO_PRIMARY, Rule.NO_MAJORITY, Rule.NO_STANDBY, Rule.WRITES
 
 _RESTART = "Run `litefs_deploy restart {node}`."
 _DEPLOY = "Run `litefs_deploy`."
-_OPEN_PORTS = f"Open the TCP ports {layout.RELAY_PORT} and {layout.PROXY_PORT} between the machines."
+_OPEN_PORTS = f"Open the TCP ports {layout.NODE_PORTS[0]} to {layout.NODE_PORTS[-1]} between the machines."
 _RECONNECT = f"{_OPEN_PORTS} If they are open, run `litefs_deploy restart {{node}}`."
 # A message and a fix, for the rules whose own ones need a knowledge of Raft or LiteFS.
 _PLAIN_WORDS = {
@@ -143,7 +143,10 @@ def _needs_lost_machines(cluster: Cluster) -> bool:
 
 def _describe_silent(cluster: Cluster, machine: Machine) -> Problem:
     """Return the problem of a machine that is on, and whose node does not answer."""
-    if machine.facts.service in ("inactive", "failed"):
+    if machine.facts.is_off:
+        message = "The site is uninstalled on {node}."
+        fix = "Run `litefs_deploy` to bring it back, or `litefs_deploy uninstall` to take it off all machines."
+    elif machine.facts.service in ("inactive", "failed"):
         message = "The site is stopped on {node}."
         fix = _how_to_restart(cluster)
     elif machine.facts.service != "active":

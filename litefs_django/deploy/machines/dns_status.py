@@ -2,7 +2,6 @@
 
 from collections.abc import Collection
 
-from litefs_django.deploy import layout
 from litefs_django.deploy.common.visit import Findings
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines.cluster import Cluster
@@ -38,7 +37,7 @@ def wait_for_records(cluster: Cluster, changed: Collection[str]) -> None:
 
 def wait_until_listed(cluster: Cluster, machine: Machine, *, is_listed: bool) -> None:
     """Wait until the records have an address of the machine, or none. Raise DeployError if that takes too long."""
-    config = Config.parse(machine.ask("content", str(layout.DNS_CONFIG)))
+    config = Config.parse(machine.ask("content", str(machine.layout.DNS_CONFIG)))
     own = set(config.machines[machine.name] if config else ())
 
     def has_changed() -> bool:
@@ -98,7 +97,8 @@ def _check_domains(keeper: State, ttl: int, found: Findings) -> None:
 
 def read_states(cluster: Cluster) -> list[State]:
     """Return the state of the DNS service of each machine that has one."""
-    texts = cluster.each(lambda node: node.ask("content", str(layout.DNS_STATE)), cluster.data_nodes, may_die=True)
+    path = str(cluster.layout.DNS_STATE)
+    texts = cluster.each(lambda node: node.ask("content", path), cluster.data_nodes, may_die=True)
     states = [State.parse(text) for text in texts.values()]
     return [state for state in states if state is not None]
 

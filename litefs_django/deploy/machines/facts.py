@@ -1,14 +1,16 @@
 """The state of one machine, as the function `facts` in machine.sh prints it."""
 
+import base64
 import re
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from litefs_django.deploy import layout
-from litefs_django.deploy.common.intent import Intent
+from litefs_django.deploy.common.intent import DEPLOY, Intent
 from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.machines.environment import Environment
 
 
 class Listener(NamedTuple):
@@ -30,7 +32,7 @@ class Retired(NamedTuple):
             return cls(name, address, int(generation))
         except ValueError:
             fix = "Write it as NAME,ADDRESS,GENERATION, or copy the file from another machine."
-            raise DeployError(f"A machine's /etc/litefs-site/retired has the damaged entry {word!r}. {fix}") from None
+            raise DeployError(f"A machine's /etc/litefs-*/retired has the damaged entry {word!r}. {fix}") from None
 
     def as_word(self) -> str:
         return f"{self.name},{self.address},{self.generation}"
@@ -38,7 +40,7 @@ class Retired(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Facts:
-    """The defaults are those of a machine that has not answered. Releases are ids, or ""."""
+    """A machine, and one site on it. The defaults are those of one that has not answered. Releases are ids, or ""."""
 
     os: str = ""
     os_family: Sequence[str] = ()
@@ -53,12 +55,19 @@ class Facts:
     needs_reboot: bool = False  # an updated kernel or library is not in use yet
     has_failed_update: bool = False  # the last automatic update has failed
     has_old_caddy: bool = False  # it has served a site, and its Caddy is older than the templates need
+    neighbours: Mapping[str, Facts] = field(default_factory=dict)  # the other sites by name, with a part of their facts
+    deleted: Mapping[str, str] = field(default_factory=dict)  # the domain of each site that was deleted, by name
 
     node: str = ""  # its name, once a deploy has enrolled it
     secret_key: str = field(default="", repr=False)
     litefs_secret: str = field(default="", repr=False)
     next_secret: str = field(default="", repr=False)
+    environment: Environment = field(default_factory=Environment)
     domains: Sequence[str] = ()
+    port: int | None = None  # None if an earlier version has set the site up
+    proxies: Sequence[str] = ()  # those that it makes Caddy trust
+    need: int = 0  # bytes of memory, according to the release that was installed last
+    is_off: bool = False  # True after `uninstall`
     hosts: Mapping[str, str] = field(default_factory=dict)  # the address of each node in its /etc/hosts, by name
     retired: Sequence[Retired] = ()
     has_data: bool = False
@@ -78,6 +87,7 @@ class Facts:
     service: str = ""  # systemd's state of litefs_run
     started: str = ""  # the release of litefs_run, also after its end
     fingerprint: str = ""  # of the release of litefs_run
+    has_old_variables: bool = False  # True if `environment` has changed since litefs_run has started
     has_other_lease: bool = False  # True if litefs_run has another LEASE_TTL than the current release
     server_state: str = ""  # such as "serving" (DESIGN.md, "The server"); "" while the node is stopped
     server_release: str = ""
@@ -85,13 +95,19 @@ class Facts:
 
     @classmethod
     def parse(cls, text: str) -> Facts:
-        """Parse lines like NAME=VALUE. The script prints nothing for a fact that is false or unknown."""
+        """Parse lines like NAME=VALUE or SITE.NAME=VALUE. The script omits a fact that is false or unknown."""
         found = defaultdict(str)
+        of_others = defaultdict(list)
         for line in text.split("\n"):  # not splitlines(): the site can write "\r"
-            name, _, value = line.partition("=")
-            found[name.lower()] = value.strip()
+            if other := re.fullmatch(r"([a-z0-9]+)\.(\w+=.*)", line):
+                of_others[other[1]].append(other[2])
+            else:
+                name, _, value = line.partition("=")
+                found[name.lower()] = value.strip()
         server_state, server_release = _parse_server(found["server"])
-        return cls(
+        facts = cls(
+            neighbours={name: cls.parse("\n".join(lines)) for name, lines in of_others.items()},
+            deleted=dict(re.findall(r"(\w+)=(\S*)", found["deleted"])),
             os=found["os"],
             os_family=found["os_family"].split(),
             architecture=found["architecture"],
@@ -109,7 +125,12 @@ class Facts:
             secret_key=found["secret_key"],
             litefs_secret=found["litefs_secret"],
             next_secret=found["next_secret"],
+            environment=Environment.parse(base64.b64decode(found["environment"]).decode()),
             domains=found["domains"].split(),
+            port=int(found["port"]) if found["port"] else None,
+            proxies=found["proxies"].split(),
+            need=int(found["need"] or 0),
+            is_off=bool(found["off"]),
             hosts=_parse_hosts(found["hosts"]),
             retired=[Retired.parse(word) for word in found["retired"].split()],
             has_data=bool(found["data"]),
@@ -127,11 +148,26 @@ class Facts:
             service=found["service"],
             started=found["started"],
             fingerprint=found["fingerprint"],
+            has_old_variables=bool(found["old_variables"]),
             has_other_lease=bool(found["other_lease"]),
             server_state=server_state,
             server_release=server_release,
             has_reads=bool(found["reads"]),
         )
+        if facts.intent is None or facts.generation > facts.intent.generation:  # `restart` switches without an intent
+            return replace(facts, intent=None)
+        if facts.is_old_release(facts.intent.target):
+            # Whatever an earlier version has begun, the deploy that upgrades the site finishes it.
+            return replace(facts, intent=replace(facts.intent, action=DEPLOY, values=()))
+        return facts
+
+    @property
+    def domain(self) -> str:
+        return self.domains[0] if self.domains else ""
+
+    @property
+    def relay_port(self) -> int:
+        return self.port or layout.NODE_PORTS[0]
 
     def is_old_release(self, release: str) -> bool:
         """Return True if the machine has this release, and it cannot run beside this version."""
@@ -164,7 +200,7 @@ def _parse_listeners(text: str) -> list[Listener]:
 
 def _parse_hosts(text: str) -> dict[str, str]:
     """Parse the lines ADDRESS HOST of /etc/hosts, which the script has joined with spaces."""
-    return {host.removesuffix(layout.HOST_SUFFIX): address for address, host in re.findall(r"(\S+)\s+(\S+)", text)}
+    return {host.partition(".")[0]: address for address, host in re.findall(r"(\S+)\s+(\S+)", text)}
 
 
 def _parse_formats(text: str) -> dict[str, int]:

@@ -4,7 +4,6 @@ import re
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from litefs_django.deploy import layout
 from litefs_django.deploy.errors import Unreachable
 from litefs_django.deploy.machines.machine import Machine, names
 
@@ -20,7 +19,7 @@ def read_failure(machine: Machine) -> Failure | None:
     """Return None if the node has run well since, or if the machine does not answer."""
     try:
         # The site's user can replace the file by a link or a pipe.
-        call = ("as_site", "timeout", "3", "head", "-c", str(_MAX_SIZE), str(layout.LAST_FAILURE))
+        call = ("as_site", "timeout", "3", "head", "-c", str(_MAX_SIZE), str(machine.layout.LAST_FAILURE))
         text = machine.call(*call, may_fail=True).decode(errors="replace")
     except Unreachable:  # the caller has another problem to report
         return None

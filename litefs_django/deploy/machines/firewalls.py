@@ -9,20 +9,24 @@ from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.machines.public_ports import HTTP_PORT, PUBLIC_PORTS, ClosedPort, find_closed_ports
 
-_NODE_PORTS = (layout.RELAY_PORT, layout.PROXY_PORT)
-
 
 def ports_of(machine: Machine) -> dict[int, str]:
     """Return the ports on which a machine listens, each with the beginning of its program's name."""
-    proxy = {} if machine.is_witness else dict.fromkeys((*PUBLIC_PORTS, layout.PROXY_PORT), "caddy")
-    return proxy | {layout.RELAY_PORT: "python"}
+    proxy = {} if machine.is_witness else dict.fromkeys((*PUBLIC_PORTS, machine.layout.PROXY_PORT), "caddy")
+    return proxy | {machine.layout.RELAY_PORT: "python"}
+
+
+def _free_ports(machine: Machine) -> list[str]:
+    """Return those of its ports on which nothing listens yet. Another site's Caddy may have those for visitors."""
+    used = {listener.port for listener in machine.facts.listeners}
+    return [str(port) for port in ports_of(machine) if port not in used]
 
 
 def check_firewalls(cluster: Cluster) -> None:
     """Check the ports of the new machines, from the other machines and from this computer."""
     # A firewall that rejects looks like a free port, so the machines that have never been used listen for a moment.
-    fresh = [machine for machine in cluster.machines if not machine.facts.node]
-    listeners = cluster.each(lambda machine: machine.ask("listen", *map(str, ports_of(machine))), fresh)
+    fresh = [machine for machine in cluster.machines if not machine.facts.node and _free_ports(machine)]
+    listeners = cluster.each(lambda machine: machine.ask("listen", *_free_ports(machine)), fresh)
     listening = [machine for machine, answer in listeners.items() if answer]
     visited = [machine for machine in listening if _gets_visitors(cluster, machine)]
     try:
@@ -47,7 +51,8 @@ def _untried_ports(machine: Machine, other: Machine) -> list[int]:
     """Return the ports of the other machine that this one needs, unless both have been deployed."""
     if other is machine or (other.facts.generation and machine.facts.generation):
         return []
-    return [layout.RELAY_PORT] if machine.is_witness or other.is_witness else [layout.PROXY_PORT, layout.RELAY_PORT]
+    site = machine.layout
+    return [site.RELAY_PORT] if machine.is_witness or other.is_witness else [site.PROXY_PORT, site.RELAY_PORT]
 
 
 def _blocked_ports(machine: Machine, cluster: Cluster, listening: list[Machine]) -> Iterator[str]:
@@ -98,22 +103,24 @@ def _describe_closed(closed: Sequence[ClosedPort]) -> str:
 
 
 def _how_to_connect(cluster: Cluster) -> str:
-    rules = _how_to_open(_NODE_PORTS, [machine.address for machine in cluster.machines])
+    rules = _how_to_open(layout.NODE_PORTS, [machine.address for machine in cluster.machines])
     return f"{rules}\nOn AWS, list these addresses: a security group that names itself matches only private ones."
 
 
 def _how_to_open(ports: Sequence[int], sources: Sequence[str]) -> str:
     """Return the rule for a provider's firewall, and a command for each firewall that a machine may have."""
-    listed = ",".join(map(str, ports))
+    is_range = isinstance(ports, range)
+    listed = f"{ports[0]}:{ports[-1]}" if is_range else ",".join(map(str, ports))
+    in_words = f"{ports[0]} to {ports[-1]}" if is_range else " and ".join(map(str, ports))
     ufw = [f"ufw allow proto tcp from {source} to any port {listed}" for source in sources]
     iptables = []
     nftables = []
     for program, protocol, is_ipv6 in (("iptables", "ip", False), ("ip6tables", "ip6", True)):
         if group := ",".join(source for source in sources if (":" in source) == is_ipv6):
             iptables.append(f"{program} -I INPUT -p tcp -s {group} -m multiport --dports {listed} -j ACCEPT")
-            nftables.append(f"{protocol} saddr {{ {group} }} tcp dport {{ {listed} }} accept")
+            nftables.append(f"{protocol} saddr {{ {group} }} tcp dport {{ {listed.replace(':', '-')} }} accept")
     lines = [
-        f"Open the TCP ports {' and '.join(map(str, ports))} for {', '.join(sources)} in your provider's firewall. "
+        f"Open the TCP ports {in_words} for {', '.join(sources)} in your provider's firewall. "
         "If a machine has a firewall of its own, open them there, too, as root.",
         "With ufw, run:",
         *(f"    {command}" for command in ufw),

@@ -1,4 +1,4 @@
-"""One machine, which the system's ssh reaches. It runs the functions of machine.sh as root."""
+"""One machine, which the system's ssh reaches. It runs the functions in as_root/ for one site, as root."""
 
 import io
 import json
@@ -13,10 +13,9 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
-from litefs_django.deploy import layout
 from litefs_django.deploy.common.task_results import read_result
 from litefs_django.deploy.errors import DeployError, Unreachable
-from litefs_django.deploy.machines import earlier_formats
+from litefs_django.deploy.layout import SiteLayout, offline_variables
 from litefs_django.deploy.machines.cluster_status import Status
 from litefs_django.deploy.machines.facts import Facts
 from litefs_django.deploy.packing import own_package
@@ -25,10 +24,10 @@ from litefs_django.health.rules import Problem
 from litefs_django.system.json_records import from_json
 from litefs_django.system.threads import Loop
 
-RELEASES = "/srv/litefs-site/releases"
-MANAGE = (f"{layout.CURRENT}/run", "python", "manage.py")  # of the current release, as the site's user
-
-_SCRIPT = Path(__file__).parents[1] / "as_root/machine.sh"
+_AS_ROOT_DIRECTORY = Path(__file__).parents[1] / "as_root"
+SCRIPT = "\n".join(
+    (_AS_ROOT_DIRECTORY / f"{name}.sh").read_text("utf-8") for name in ("machine", "neighbours", "packages", "caddy")
+)
 _OPTIONS = ("BatchMode=yes", "ConnectTimeout=5", "ServerAliveInterval=3", "ServerAliveCountMax=5", "ControlPersist=no")
 _BEGIN = "litefs_deploy output:"  # the line between the output of a login script and that of a command
 # Prints that line, unless the user has a terminal, and runs the command.
@@ -83,10 +82,11 @@ class Machine:
     `facts` is the last result of `read_facts`. All methods raise DeployError, or Unreachable.
     """
 
-    def __init__(self, name: str, destination: str, *, is_witness: bool) -> None:
+    def __init__(self, name: str, destination: str, *, is_witness: bool, layout: SiteLayout | None = None) -> None:
         self.name = name
         self.destination = destination
         self.is_witness = is_witness
+        self.layout = layout or SiteLayout()
         self.facts = Facts()
         self.resolved_address: str | None = None  # None until `resolve` has succeeded
         self._token = ""  # of the lock, once this command has it
@@ -95,6 +95,19 @@ class Machine:
 
     def __str__(self) -> str:
         return f"{self.name} ({self.destination})"
+
+    def for_neighbour(self, site: str) -> Machine:
+        """Return this machine as a node of another site, without its lock."""
+        facts = self.facts.neighbours[site]
+        other = Machine(facts.node, self.destination, is_witness=False, layout=SiteLayout(site, facts.relay_port))
+        other.facts = facts
+        other.resolved_address = self.resolved_address
+        return other
+
+    @property
+    def manage_command(self) -> tuple[str, ...]:
+        """manage.py of the current release, as the site's user."""
+        return f"{self.layout.CURRENT}/run", "python", "manage.py"
 
     def resolve(self) -> str:
         """Return the IP address. Only the first successful call looks it up."""
@@ -128,7 +141,7 @@ class Machine:
             command, bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, start_new_session=True
         )
         stack.callback(_end, process)
-        _send(process, _script("hold_lock", token, owner))
+        _send(process, _script(self.layout, "hold_lock", token, owner))
         self._await_lock(process, errors)
         self._token = token
         self._has_site_files = False  # a reboot removes the program, and another deploy may have replaced it
@@ -157,7 +170,7 @@ class Machine:
         self._store_facts(self.change("then_facts", function, *arguments, data=data))
 
     def _store_facts(self, text: str) -> None:
-        facts = earlier_formats.convert(Facts.parse(text))
+        facts = Facts.parse(text)
         if not facts.os:
             raise DeployError(f"{self} does not run commands. Check its login scripts. It has printed: {text}")
         self.facts = facts
@@ -230,7 +243,7 @@ class Machine:
     def task_on_copies(self, release: str, directory: Path, name: str, /, **arguments: object) -> Any:
         """Like `task`, with the plain databases in this directory in place of those on the mount."""
         data = json.dumps(arguments).encode()
-        variables = [f"{name}={value}" for name, value in layout.offline_variables(directory).items()]
+        variables = [f"{name}={value}" for name, value in offline_variables(directory).items()]
         command = ("python", "manage.py", "litefs_deploy", f"--task={name}")
         return read_result(self.change("run", release, "env", *variables, *command, data=data))
 
@@ -249,7 +262,7 @@ class Machine:
         printed = io.BytesIO()
         with tempfile.TemporaryFile() as stdin, tempfile.TemporaryFile() as errors:
             size = len(data) if isinstance(data, bytes) else data.stat().st_size
-            stdin.write(_script(function, *arguments, input_size=size))
+            stdin.write(_script(self.layout, function, *arguments, input_size=size))
             with io.BytesIO(data) if isinstance(data, bytes) else data.open("rb") as source:
                 shutil.copyfileobj(source, stdin)
             stdin.seek(0)
@@ -305,9 +318,9 @@ def _after_login(output: bytes) -> str:
     return text.strip()
 
 
-def _script(*call: str, input_size: int = 0) -> bytes:
-    """Return the input for `_RUN_SCRIPT`: the size, and machine.sh with this call at its end."""
-    text = f"{_SCRIPT.read_text('utf-8')}\nINPUT_SIZE={input_size}\n{shlex.join(call)}\n"
+def _script(site: SiteLayout, *call: str, input_size: int = 0) -> bytes:
+    """Return the input for `_RUN_SCRIPT`: the size, and SCRIPT with this call at its end."""
+    text = f"LITEFS_SITE={site.NAME}\n{SCRIPT}\nINPUT_SIZE={input_size}\n{shlex.join(call)}\n"
     script = text.encode(errors="surrogateescape")
     return b"%d\n%b" % (len(script), script)
 

@@ -12,7 +12,9 @@ from litefs_django.deploy.errors import DeployError, Refusals
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.domains import BEHIND_NAT
 from litefs_django.deploy.machines.firewalls import check_firewalls, ports_of
-from litefs_django.deploy.machines.machine import Machine
+from litefs_django.deploy.machines.machine import Machine, names
+from litefs_django.deploy.machines.neighbours import check_conflicts, how_to_share
+from litefs_django.deploy.machines.public_ports import PUBLIC_PORTS
 from litefs_django.deploy.machines.public_side import addresses_of, addresses_of_machines
 from litefs_django.litefs.install.build import ARCHITECTURES
 
@@ -88,10 +90,11 @@ def check_machines(cluster: Cluster) -> None:
     for machine in cluster.machines:
         checks.append(partial(_check_system, machine))
         checks.append(partial(check_owner, cluster, machine))
+        checks.append(partial(check_conflicts, cluster, machine))
         checks.append(partial(_check_ports, machine))
     _run_all(*checks, partial(check_firewalls, cluster))
     cluster.read_status()
-    _check_absent(cluster)
+    check_absent(cluster)
     _check_members(cluster)
 
 
@@ -137,7 +140,14 @@ def check_operation(cluster: Cluster, word: str) -> None:
         )
 
 
-def check_upgraded(machines: Iterable[Machine]) -> None:
+def check_upgraded(machines: Sequence[Machine]) -> None:
+    """Raise DeployError if a machine needs a deploy that installs the site again, or upgrades it."""
+    if off := [machine for machine in machines if machine.facts.is_off]:
+        raise DeployError(f"The site is uninstalled on {names(off)}, which keep its data. A deploy brings it back.")
+    check_not_too_old(machines)
+
+
+def check_not_too_old(machines: Iterable[Machine]) -> None:
     """Raise DeployError if a machine still needs the deploy that upgrades it, or the end of that deploy."""
     for machine in machines:
         facts = machine.facts
@@ -203,11 +213,13 @@ def check_owner(cluster: Cluster, machine: Machine) -> None:
     _check_not_retired(cluster, machine)
     if not facts.node:
         if facts.has_data:
-            raise DeployError(f"{machine} has data of another cluster in {layout.STATE}. {fix}")
+            raise DeployError(f"{machine} has data of another cluster in {cluster.layout.STATE}. {fix}")
     elif not has_domain(cluster, machine):
+        if not any(has_domain(cluster, other) for other in cluster.machines):
+            fix = how_to_share(cluster)
         raise DeployError(
-            f"{machine} belongs to the cluster of {' '.join(facts.domains)}. {fix} To change the domain, deploy once "
-            'with both in LITEFS_DEPLOY["DOMAINS"].'
+            f'On {machine}, the name "{cluster.layout.NAME}" belongs to the site of {" ".join(facts.domains)}. To '
+            f'change that site\'s domain, deploy once with both in LITEFS_DEPLOY["DOMAINS"]. {fix}'
         )
     elif reference is not None and facts.litefs_secret != reference.facts.litefs_secret:
         raise DeployError(f"{machine} belongs to another cluster than {reference}. {fix}")
@@ -225,7 +237,8 @@ def _find_reference(cluster: Cluster) -> Machine | None:
 def _check_ports(machine: Machine) -> None:
     for port, own_program in ports_of(machine).items():
         for listener in machine.facts.listeners:
-            is_own = bool(machine.facts.node) and listener.program.startswith(own_program)
+            has_site = machine.facts.node or (machine.facts.neighbours and port in PUBLIC_PORTS)
+            is_own = has_site and listener.program.startswith(own_program)
             if listener.port == port and not is_own:
                 raise DeployError(
                     f"On {machine}, {listener.program or 'another program'} listens on port {port}, which the site "
@@ -238,7 +251,7 @@ def known_addresses(cluster: Cluster) -> dict[str, str]:
     return dict(cluster.newest.facts.hosts) if cluster.newest else {}
 
 
-def _check_absent(cluster: Cluster) -> None:
+def check_absent(cluster: Cluster) -> None:
     """Refuse to go on without a machine that is new, or whose node still runs."""
     known = known_addresses(cluster)
     for machine, error in cluster.absent.items():
@@ -282,6 +295,6 @@ def require_space(cluster: Cluster, size: int, subject: str, machines: Sequence[
     if lacking:
         raise DeployError(
             f"{subject} {filesizeformat(needed)} of free disk space, but {' and '.join(lacking)}. The "
-            f"database is unchanged. Free space, such as that of old copies in {layout.COPIES}, or enlarge the disk. "
-            "Then run the command again."
+            f"database is unchanged. Free space, such as that of old copies in {cluster.layout.COPIES}, or enlarge "
+            "the disk. Then run the command again."
         )

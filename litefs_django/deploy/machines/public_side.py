@@ -134,7 +134,7 @@ class PublicSide:
 
     def _accept_own_authority(self) -> None:
         """Stop verifying if the site's Caddyfile asks for certificates from its own authority."""
-        if has_own_authority(self._machine.ask("content", str(layout.PUBLIC_CADDYFILE))):
+        if has_own_authority(self._machine.ask("content", str(self._machine.layout.PUBLIC_CADDYFILE))):
             self._context.check_hostname = False
             self._context.verify_mode = ssl.CERT_NONE
 

@@ -20,6 +20,7 @@ from litefs_django.conf.media_root import is_on_disk
 from litefs_django.deploy import layout, pausing
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.node_settings import MEDIA
+from litefs_django.deploy.this_site import here
 from litefs_django.directories import copying, database
 from litefs_django.directories.store import Store
 from litefs_django.litefs.mount import LiteFSMount
@@ -75,10 +76,10 @@ def copy_for_reading(aliases: list[str] | None) -> None:
 
     A preloaded process may call it earlier, and then pauses.
     """
-    files = {alias: layout.READER_COPY / name for alias, name in names().items() if aliases is None or alias in aliases}
+    files = {alias: here.READER_COPY / name for alias, name in names().items() if aliases is None or alias in aliases}
     # A preloaded reader chooses its databases by these empty files.
-    _make_empty_directory(layout.READER_COPY)
-    for file in (*files.values(), layout.READER_COPY / layout.UNCOPIED):
+    _make_empty_directory(here.READER_COPY)
+    for file in (*files.values(), here.READER_COPY / layout.UNCOPIED):
         file.touch()
     # The imports of these two take longer than the copy of a small database.
     load_command_class("litefs_django", "litefs_export")
@@ -86,7 +87,7 @@ def copy_for_reading(aliases: list[str] | None) -> None:
     pausing.pause(pausing.Point.LOADED)
     catch_up()
     positions = {alias: node.position(alias) for alias in files}
-    export(layout.READER_COPY, files, is_checked=False)
+    export(here.READER_COPY, files, is_checked=False)
     for alias, file in files.items():
         file.touch()  # `export` skips a database without tables
         if positions[alias]:
@@ -97,7 +98,7 @@ def copy_for_reading(aliases: list[str] | None) -> None:
 def copy_all() -> dict[str, str]:
     """Copy all databases and the uploads in them, for a download. Return the file name of each alias."""
     settings = site_conf.read()
-    directory = layout.DOWNLOAD
+    directory = here.DOWNLOAD
     mount = LiteFSMount(settings.mount_path, settings.run_path)
     try:
         has_directories = mount.has_file(database.NAME)
@@ -130,7 +131,7 @@ def _unpack_directories(directory: Path) -> None:
             elif name == MEDIA and is_on_disk("default"):
                 target = directory / "media"
             else:
-                target = directory / "directories" / os.path.relpath(paths[name], layout.CURRENT.resolve() / "site")
+                target = directory / "directories" / os.path.relpath(paths[name], here.CURRENT.resolve() / "site")
             copying.write_out(Store(name), target)
     copy.unlink()
 

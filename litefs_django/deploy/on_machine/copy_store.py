@@ -16,6 +16,7 @@ from litefs_django.deploy.common.intent import Intent
 from litefs_django.deploy.common.kept_copy import BEFORE_RESTORE, MANIFEST, CopiedFile, KeptCopy, copy_name
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.on_machine.machine_files import read_text
+from litefs_django.deploy.this_site import here
 from litefs_django.health.disk import formatted_size, wanted_space
 from litefs_django.system.atomic_file import sync, write_atomically
 from litefs_django.system.system_calls import exchange_files
@@ -29,7 +30,7 @@ class CopyStore:
     """The copies on this machine. Change them only within `locked`."""
 
     def __init__(self) -> None:
-        self._path = layout.COPIES
+        self._path = here.COPIES
         self.incomplete = self._path / ".incomplete"  # the files of the next copy
 
     @contextmanager
@@ -38,9 +39,8 @@ class CopyStore:
         self._path.mkdir(mode=0o700, exist_ok=True)
         with (self._path / ".lock").open("a") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            # The program of format 11 leaves a copy here after a refused deploy.
-            shutil.rmtree(self._path / ".pending", ignore_errors=True)
-            shutil.rmtree(self.incomplete, ignore_errors=True)
+            for unfinished in self._path.glob(".*/"):
+                shutil.rmtree(unfinished, ignore_errors=True)
             try:
                 yield
             finally:
@@ -110,7 +110,7 @@ class CopyStore:
     def prune(self) -> None:
         """Delete the oldest copies while there are too many, they exceed the budget, or a restore lacks the space."""
         # The node wants twice the size of its databases. A restore or a migration needs as much again.
-        reserve = wanted_space(layout.STATE / "litefs")
+        reserve = wanted_space(here.STATE / "litefs")
         budget = _BUDGET * shutil.disk_usage(self._path).total
         for copy in self._expendable():
             copies = self.read_all()
@@ -128,7 +128,7 @@ class CopyStore:
 
     def _spare_space(self) -> int:
         """Return the free bytes beyond those that the node needs; negative if it lacks some."""
-        return shutil.disk_usage(self._path).free - wanted_space(layout.STATE / "litefs") - layout.SPARE_SPACE
+        return shutil.disk_usage(self._path).free - wanted_space(here.STATE / "litefs") - layout.SPARE_SPACE
 
     def _expendable(self) -> list[KeptCopy]:
         """Return the copies that may be deleted, the oldest first. The newest of each kind stays."""
@@ -145,7 +145,7 @@ class CopyStore:
 
 def _needed_by_restore() -> list[str]:
     """Return the names of the source and the undo of an unfinished restore."""
-    intent = Intent.parse(read_text(layout.INTENT))
+    intent = Intent.parse(read_text(here.INTENT))
     if intent is None or intent.is_done:
         return []
     return [intent.moment, copy_name(BEFORE_RESTORE, intent.undo_second)]

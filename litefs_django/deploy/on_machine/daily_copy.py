@@ -5,10 +5,10 @@ import subprocess
 import time
 from tempfile import TemporaryFile
 
-from litefs_django.deploy import layout
 from litefs_django.deploy.common.kept_copy import DAILY
 from litefs_django.deploy.on_machine.copy_store import CopyStore
-from litefs_django.deploy.on_machine.machine_files import read_text, without_site_variables
+from litefs_django.deploy.on_machine.machine_files import read_text
+from litefs_django.deploy.this_site import here
 from litefs_django.health.rules import Problem, Rule
 from litefs_django.system.paths import exists
 
@@ -47,7 +47,7 @@ class DailyCopy:
     def step(self) -> None:
         if not _may_copy():
             return
-        if exists(layout.COPIES):
+        if exists(here.COPIES):
             with self._store.locked():
                 self._store.prune()
         if self._has_backup or self._has_recent_copy():
@@ -64,18 +64,17 @@ class DailyCopy:
 
 def _may_copy() -> bool:
     """Return True unless a command of litefs_deploy runs, or has left the data half changed."""
-    return not exists(layout.LOCK_TOKEN) and read_text(layout.SERVER_STATUS).startswith(("serving", "failed"))
+    return not exists(here.LOCK_TOKEN) and read_text(here.SERVER_STATUS).startswith(("serving", "failed"))
 
 
 def _run_task() -> str:
     """Make a copy with the current release. Return why that has failed, or "" if it has worked, or has given way."""
-    command = [str(layout.CURRENT / "run"), *_COMMAND]
+    command = [str(here.CURRENT / "run"), *_COMMAND]
     deadline = time.monotonic() + _TIMEOUT
-    variables = without_site_variables()
-    with TemporaryFile(dir=layout.RUN) as arguments, TemporaryFile("w+", errors="replace", dir=layout.RUN) as output:
+    with TemporaryFile(dir=here.RUN) as arguments, TemporaryFile("w+", errors="replace", dir=here.RUN) as output:
         arguments.write(b"{}")
         arguments.seek(0)
-        with subprocess.Popen(command, env=variables, stdin=arguments, stdout=output, stderr=output) as process:
+        with subprocess.Popen(command, stdin=arguments, stdout=output, stderr=output) as process:
             while process.poll() is None and _may_copy() and time.monotonic() < deadline:
                 time.sleep(_POLL_INTERVAL)
             process.kill()

@@ -9,8 +9,8 @@ from collections.abc import Collection
 from http.client import HTTPException
 
 from litefs_django.cluster.peers.repeated_checks import RepeatedChecks
-from litefs_django.deploy import layout
 from litefs_django.deploy.records.files import Briefing, State
+from litefs_django.deploy.this_site import here
 from litefs_django.health.rules import Problem, Rule
 from litefs_django.health.supervisor_status import SupervisorStatus, ask_own_status
 from litefs_django.supervisor.supervisor_config import SupervisorConfig
@@ -49,16 +49,16 @@ class DnsLink:
     def update(self) -> list[Problem]:
         """Brief the service, and return its problems."""
         # A deploy installs the service before it switches, and starts it later. So an interrupted one is reported.
-        if not exists(layout.DNS_PROGRAM.parent):
+        if not exists(here.DNS_PROGRAM.parent):
             self._seen_at = time.monotonic()
             return []
         self._brief()
-        if state := State.read_from(layout.DNS_STATE):
+        if state := State.read_from(here.DNS_STATE):
             self._seen_at = time.monotonic()
             return list(state.problems)
         if time.monotonic() - self._seen_at < _RESTART_TIME:
             return []
-        return [Rule.DNS_FAILS.problem("litefs-site-dns.service is not running.", self._config.name, _FIX)]
+        return [Rule.DNS_FAILS.problem(f"{here.UNIT}-dns.service is not running.", self._config.name, _FIX)]
 
     def _brief(self) -> None:
         """Write for the service whether it may change the records, and what the other machines see."""
@@ -71,7 +71,7 @@ class DnsLink:
             expires=expires,
             may_change=is_in_charge(status, [config.name, *config.others]),
             views={name: state.view for name, state in states.items() if state},
-        ).write_to(layout.DNS_BRIEFING)
+        ).write_to(here.DNS_BRIEFING)
 
     def _ask(self, name: str) -> State | None:
         """Return the state of another machine's service, or None without a valid answer."""

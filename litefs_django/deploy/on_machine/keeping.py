@@ -12,12 +12,12 @@ from django.db import DatabaseError
 from litefs_django.conf import site_conf
 from litefs_django.data import copying
 from litefs_django.db.backends.sqlite3.read_confirmation import confirmed_reads
-from litefs_django.deploy import layout
-from litefs_django.deploy.common.kept_copy import BEFORE_MIGRATION, BEFORE_RESTORE, DAILY
+from litefs_django.deploy.common.kept_copy import BEFORE_MIGRATION, BEFORE_RESTORE, DAILY, OF_PRODUCTION
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.on_machine import copies
 from litefs_django.deploy.on_machine.copy_store import CopyStore
 from litefs_django.deploy.on_machine.machine_files import read_text
+from litefs_django.deploy.this_site import here
 from litefs_django.directories import database
 from litefs_django.litefs.mount import LiteFSMount
 from litefs_django.litefs.positions import Position
@@ -30,16 +30,22 @@ from litefs_django.system.paths import exists
 
 def keep_daily() -> str:
     """Copy all databases, but that of the shared directories only if it fits. Return the copy's name."""
-    server = read_text(layout.SERVER_STATUS)
+    server = read_text(here.SERVER_STATUS)
     with _open_store() as store:
         sizes = _read_sizes()
         if sum(sizes.values()) > store.room():
             sizes.pop(database.NAME, None)
         second, txids = _export(store, sizes)
         # A deploy may have been between two migrations, or a restore between two databases.
-        if exists(layout.LOCK_TOKEN) or read_text(layout.SERVER_STATUS) != server:
+        if exists(here.LOCK_TOKEN) or read_text(here.SERVER_STATUS) != server:
             raise DeployError("A command of litefs_deploy has run during the copy.")
         return store.add(DAILY, second, txids).name
+
+
+def keep_for_staging() -> str:
+    """Copy all databases, with that of the shared directories. Return the copy's name."""
+    with _open_store() as store:
+        return store.add(OF_PRODUCTION, *_export(store, _read_sizes())).name
 
 
 def keep_before_migration() -> dict[str, object]:
@@ -100,7 +106,7 @@ def keep_before_restore(databases: list[str]) -> int:
 def keep_exported(second: int, databases: list[str]) -> str:
     """Keep the databases that a release which is too old has exported and checked. Return the copy's name."""
     with _open_store() as store:
-        paths = [layout.EXPORTED / name for name in databases]
+        paths = [here.EXPORTED / name for name in databases]
         store.make_room(sum(path.stat().st_size for path in paths))
         store.incomplete.mkdir(mode=0o700)
         for path in paths:

@@ -1,12 +1,10 @@
 """Reads the small files in which a deploy describes this machine and its releases. layout.py has their paths."""
 
 import json
-import os
-import shlex
 from pathlib import Path
 from typing import Any
 
-from litefs_django.deploy import layout
+from litefs_django.deploy.this_site import here
 
 
 def read_text(path: Path) -> str:
@@ -27,11 +25,6 @@ def read_manifest(release: Path) -> dict[str, Any]:
     return dict(json.loads((release / "release.json").read_bytes()))
 
 
-def without_site_variables() -> dict[str, str]:
-    """Return this process's variables without those of ENV_FILE, as the environment for a release's script `run`.
-
-    litefs_run keeps the variables of the release that has started it. A later release may have removed some of them.
-    """
-    assignments = shlex.split(read_text(layout.STARTED / "environment"))
-    site_names = {assignment.partition("=")[0] for assignment in assignments}
-    return {name: value for name, value in os.environ.items() if name not in site_names}
+def read_variables() -> str:
+    """Return the script with the site's variables, without the serial in its first line."""
+    return read_text(here.ENVIRONMENT).partition("\n")[2]

@@ -14,8 +14,8 @@ from typing import Literal, NamedTuple
 
 from litefs_django.cluster.peers.control import ask
 from litefs_django.cluster.peers.repeated_checks import RepeatedChecks
-from litefs_django.deploy import layout
 from litefs_django.deploy.on_machine.machine_files import read_number, read_text
+from litefs_django.deploy.this_site import here
 from litefs_django.supervisor.supervisor_config import SupervisorConfig
 from litefs_django.system.errors import SupervisorError
 from litefs_django.system.paths import exists
@@ -29,11 +29,11 @@ ServerState = OrderedState | Literal["starting", "failed"]  # these two occur on
 
 
 class ReaderSource(StrEnum):
-    """The data of the read-only server, if the site needs one, as a deploy writes it to layout.HOLD_READER."""
+    """The data of the read-only server, if the site needs one, as a deploy writes it to here.HOLD_READER."""
 
     UNSET = ""  # no deploy asks for a reader; during a hold, one that runs continues
     MOUNT = "mount"
-    COPY = "copy"  # the copies in layout.READER_COPY
+    COPY = "copy"  # the copies in here.READER_COPY
     FORBIDDEN = "none"  # the databases will change, and there are no copies
 
 
@@ -54,7 +54,7 @@ class Peers:
     """
 
     def __init__(self, config: SupervisorConfig, on_change: Callable[[], None]) -> None:
-        self.newest = read_number(layout.NEWEST_GENERATION)  # the highest that any machine has reported
+        self.newest = read_number(here.NEWEST_GENERATION)  # the highest that any machine has reported
         self.is_known = not config.others  # False until a server may start on the basis of `newest`
         self._config = config
         self._on_change = on_change
@@ -119,9 +119,9 @@ def read_order(peers: Peers) -> Order:
     newest = peers.newest
     # A deploy changes the link first, then the generations of all machines, and ends its hold last. These lines read
     # in the reverse order, so a new generation never comes with the old release.
-    is_held = exists(layout.HOLD_REQUESTS) or exists(layout.UNSWITCHED)
-    generation = read_number(layout.GENERATION)
-    release = layout.CURRENT.resolve()
+    is_held = exists(here.HOLD_REQUESTS) or exists(here.UNSWITCHED)
+    generation = read_number(here.GENERATION)
+    release = here.CURRENT.resolve()
     is_outdated = newest > generation
     reader = _read_reader_source()
     if is_held:
@@ -141,7 +141,7 @@ def read_order(peers: Peers) -> Order:
 
 
 def _read_reader_source() -> ReaderSource:
-    text = read_text(layout.HOLD_READER)
+    text = read_text(here.HOLD_READER)
     try:
         return ReaderSource(text)
     except ValueError:

@@ -9,8 +9,9 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from litefs_django.deploy import layout, pausing
+from litefs_django.deploy import pausing
 from litefs_django.deploy.on_machine.machine_files import read_text
+from litefs_django.deploy.this_site import here
 from litefs_django.system.processes import read_processes
 from litefs_django.system.threads import run_in_thread
 
@@ -28,7 +29,7 @@ class Preloaded:
     def __init__(self, release: Path, spawn: Spawn, point: pausing.Point = pausing.Point.LOADED) -> None:
         self.release = release
         self._point = point
-        self._file = layout.RUN / f"pause-{time.monotonic_ns()}"
+        self._file = here.RUN / f"pause-{time.monotonic_ns()}"
         self._file.touch()
         self._process = spawn({pausing.VARIABLE: str(self._file)})
 
@@ -61,9 +62,12 @@ def has_memory_for(count: int, *, like: int) -> bool:
 
 
 def free_memory() -> int:
-    """Return the bytes that new processes can use. A container may see more in /proc than it has."""
+    """Return the bytes that new processes can use. A container or a site's slice may have less than /proc shows."""
     (kilobytes,) = re.findall(r"MemAvailable:\s+(\d+)", Path("/proc/meminfo").read_text())
     free = 1024 * int(kilobytes)
-    with suppress(ValueError):  # there is no limit
-        free = min(free, int(read_text(_CGROUP / "memory.max")) - int(read_text(_CGROUP / "memory.current")))
+    for cgroup in (_CGROUP, _CGROUP / "litefs.slice" / f"{here.UNIT}.slice"):
+        with suppress(ValueError):  # there is no limit
+            # Unlike memory.current, this leaves out the page cache, which fills any limit.
+            (used,) = re.findall(r"^anon (\d+)", read_text(cgroup / "memory.stat"), re.MULTILINE)
+            free = min(free, int(read_text(cgroup / "memory.max")) - int(used))
     return free

@@ -20,21 +20,20 @@ from django.db.migrations.recorder import MigrationRecorder
 
 from litefs_django.conf import site_conf
 from litefs_django.db.used_ids.carrying import carry_ids_over
-from litefs_django.deploy import layout
 from litefs_django.deploy.as_root.worker_check import read_process
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.on_machine import admin_visit, copies, migrations
 from litefs_django.deploy.on_machine.isolated_site import IsolatedSite, NeedsOnlineSettings
 from litefs_django.deploy.on_machine.leftovers import Leftovers
-from litefs_django.deploy.on_machine.machine_files import read_manifest
 from litefs_django.deploy.on_machine.preloading import has_memory_for
 from litefs_django.deploy.on_machine.row_counts import count_rows, describe_losses
 from litefs_django.deploy.on_machine.sample import write_sample
 from litefs_django.deploy.on_machine.trial import Page
+from litefs_django.deploy.this_site import here
 from litefs_django.litefs.wal import commit_sizes
 from litefs_django.system.paths import exists
 
-_DIRECTORY = layout.STATE / "rehearsal"
+_DIRECTORY = here.STATE / "rehearsal"
 # The cost on LiteFS, as a number of requests to the mount (../DESIGN.md, "The estimate").
 _PAGE_COST = 6
 _COMMIT_COST = 60
@@ -215,13 +214,13 @@ def _write_samples() -> None:
 def _copy_exported() -> None:
     # Closing a database empties its WAL, so the copy is complete.
     connections.close_all()
-    shutil.copytree(layout.EXPORTED, _DIRECTORY)
+    shutil.copytree(here.EXPORTED, _DIRECTORY)
 
 
 def _migrate_restored(site: IsolatedSite) -> list[str]:
     _DIRECTORY.mkdir(mode=0o700)
     for alias, name in copies.names().items():
-        shutil.copyfile(layout.RESTORED / name, _DIRECTORY / name)
+        shutil.copyfile(here.RESTORED / name, _DIRECTORY / name)
         # The present data may be damaged. litefs_import then continues without its ids, too.
         with suppress(DatabaseError), connections[alias].cursor() as cursor:
             carry_ids_over(cursor, _DIRECTORY / name)
@@ -282,15 +281,14 @@ def _changed_aliases(pending: Mapping[str, list[Migration]], changes: Mapping[st
 
 def _expects_reader() -> bool:
     """Return True if the running release has READS."""
-    return exists(layout.reads_marker(layout.CURRENT.resolve()))
+    return exists(here.reads_marker(here.CURRENT.resolve()))
 
 
 def _expects_preloading() -> bool:
     """Return True if the hold will probably use preloaded processes. Call this before the first query."""
     has_queried = any(connection.connection is not None for connection in connections.all(initialized_only=True))
-    can_pause = exists(layout.CURRENT) and read_manifest(layout.CURRENT).get("can_pause", False)
     processes = _PRELOADED_WITH_READERS if _expects_reader() else _PRELOADED_PROCESSES
-    return can_pause and not has_queried and has_memory_for(processes, like=os.getpid())
+    return exists(here.CURRENT) and not has_queried and has_memory_for(processes, like=os.getpid())
 
 
 def _restart_seconds(start_seconds: float, *, is_preloaded: bool) -> float:

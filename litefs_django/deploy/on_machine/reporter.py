@@ -20,6 +20,7 @@ from litefs_django.deploy.on_machine import daily_copy, scheduled
 from litefs_django.deploy.on_machine.dns_link import DnsLink
 from litefs_django.deploy.on_machine.machine_files import read_manifest, read_number, read_text
 from litefs_django.deploy.on_machine.orders import Peers, ServerState
+from litefs_django.deploy.this_site import here
 from litefs_django.health.rules import Problem, Rule
 from litefs_django.health.supervisor_status import ask_status
 from litefs_django.supervisor.supervisor_config import SupervisorConfig
@@ -58,8 +59,8 @@ class Reporter:
         self._good_until: dict[str, float] = {}  # of each domain's certificate, by the monotonic clock
         self._dns = DnsLink(config)
         self._daily_copy = daily_copy.DailyCopy(config.name, has_backup=bool(config.backup))
-        self._server = _Server("waiting", layout.CURRENT.resolve(), is_held=True)
-        self._pause_lock = threading.Lock()  # for layout.PAUSED
+        self._server = _Server("waiting", here.CURRENT.resolve(), is_held=True)
+        self._pause_lock = threading.Lock()  # for here.PAUSED
         self._sent: dict[str, object] = {}  # the last report of each source; only that source's thread uses it
         self._loops = [
             Loop("server-report", self.report_server, _INTERVAL),
@@ -87,20 +88,20 @@ class Reporter:
             loop.wake()
 
     def _update_pause(self) -> None:
-        """Create or remove layout.PAUSED. While it exists, /litefs/serving has the status 200.
+        """Create or remove here.PAUSED. While it exists, /litefs/serving has the status 200.
 
         All machines wait at once, so a balancer that skipped them would fail the requests. But without a deploy, a
         pinned machine may be held for days, while the others serve.
         """
         with self._pause_lock:
             paused_until = self._server.paused_until
-            if paused_until is not None and (time.monotonic() < paused_until or exists(layout.LOCK_TOKEN)):
-                layout.PAUSED.touch()
+            if paused_until is not None and (time.monotonic() < paused_until or exists(here.LOCK_TOKEN)):
+                here.PAUSED.touch()
             else:
-                layout.PAUSED.unlink(missing_ok=True)
+                here.PAUSED.unlink(missing_ok=True)
 
     def report_server(self) -> None:
-        """Update layout.PAUSED. Report the server's state, failing threads, and an unfinished litefs_deploy."""
+        """Update here.PAUSED. Report the server's state, failing threads, and an unfinished litefs_deploy."""
         self._update_pause()
         state, release, is_held, _ = self._server
         node = self._config.name
@@ -115,12 +116,12 @@ class Reporter:
 
     def _unfinished(self) -> Iterator[Problem]:
         """Yield the operation whose command has ended too early, unless a later one has replaced it."""
-        if exists(layout.LOCK_TOKEN):
+        if exists(here.LOCK_TOKEN):
             # A command is still running.
             return
-        intent = Intent.parse(read_text(layout.INTENT))
-        newest = max(read_number(layout.GENERATION), self._peers.newest)
-        if exists(layout.NEXT_SECRET):
+        intent = Intent.parse(read_text(here.INTENT))
+        newest = max(read_number(here.GENERATION), self._peers.newest)
+        if exists(here.NEXT_SECRET):
             yield as_unfinished("change-cluster-secret")
         elif intent and not intent.is_done and intent.generation >= newest:
             yield as_unfinished(intent.action, intent.values)
@@ -128,21 +129,21 @@ class Reporter:
     def report_jobs(self) -> None:
         """Report scheduled commands that fail or hang, workers that keep exiting, and a failing daily copy."""
         node = self._config.name
-        commands = read_manifest(layout.CURRENT).get("schedule", {})
+        commands = read_manifest(here.CURRENT).get("schedule", {})
         runs = list(scheduled.last_runs(commands))
         problems = [run.as_problem(commands[run.unit], node) for run in runs if run.failure]
         problems.extend(scheduled.overdue_runs(commands, node))
         problems.extend(self._daily_copy.problems())
-        for fault in worker_check.read_exiting_workers(layout.EXITING_WORKERS, layout.CURRENT.resolve()):
+        for fault in worker_check.read_exiting_workers(here.EXITING_WORKERS, here.CURRENT.resolve()):
             problems.append(Rule.WORKER_EXITS.problem(fault, node, worker_check.FIX))
         self._send("jobs", problems, scheduled_runs={run.unit: run.ended for run in runs})
 
     def report_caddy(self) -> None:
         """Report a stopped Caddy, or else the certificates that are missing or expire soon."""
         node = self._config.name
-        manifest = read_manifest(layout.CURRENT)
+        manifest = read_manifest(here.CURRENT)
         try:
-            socket.create_connection(("127.0.0.1", layout.PROXY_PORT), _CADDY_TIMEOUT).close()
+            socket.create_connection(("127.0.0.1", here.PROXY_PORT), _CADDY_TIMEOUT).close()
         except TimeoutError:
             # The supervisor reports a Caddy that hangs, because its probes of the server pass through Caddy.
             pass
@@ -162,9 +163,8 @@ class Reporter:
         try:
             certificate = _fetch_certificate(domain)
         except ssl.SSLError:
-            # A new domain gets into templates/public.Caddyfile only in the last step of its deploy. That file lists
-            # the addresses with spaces between them, and without commas.
-            is_public = f"https://{domain}" in read_text(layout.PUBLIC_CADDYFILE).split()
+            # A new domain gets into templates/public.Caddyfile only in the last step of its deploy.
+            is_public = f"https://{domain}" in read_text(here.PUBLIC_SUMMARY).split()
             return f"Caddy has no certificate for {domain}." if is_public else None
         except OSError:
             # Without a connection, the certificate is unknown.
@@ -184,7 +184,7 @@ class Reporter:
     def ask_for_later_runs(self) -> None:
         """Forget the failure of a scheduled command if another machine has run that command since."""
         for name in self._config.others:
-            units = read_manifest(layout.CURRENT).get("schedule", ())
+            units = read_manifest(here.CURRENT).get("schedule", ())
             if any(run.failure for run in scheduled.last_runs(units)):
                 status = ask_status(self._config.peers, name, _TIMEOUT)
                 scheduled.forget_runs_before(status.scheduled_runs)

@@ -20,7 +20,6 @@ from litefs_django.conf import site_conf
 from litefs_django.data.moments import format_moment, parse_moment
 from litefs_django.data.restoring import describe_restored, local_page_count, offering_moments
 from litefs_django.db.used_ids import MAY_BE_REUSED
-from litefs_django.deploy import layout
 from litefs_django.deploy.common.intent import Intent
 from litefs_django.deploy.common.kept_copy import BEFORE_RESTORE, NO_BACKUP, copy_name, is_copy_name
 from litefs_django.deploy.errors import DeployError
@@ -28,6 +27,7 @@ from litefs_django.deploy.on_machine import copies
 from litefs_django.deploy.on_machine.copy_store import CopyStore
 from litefs_django.deploy.on_machine.machine_files import read_text
 from litefs_django.deploy.on_machine.migrations import known_migrations
+from litefs_django.deploy.this_site import here
 from litefs_django.directories import database
 from litefs_django.litefs.mount import LiteFSMount
 from litefs_django.system.atomic_file import AtomicFile
@@ -51,8 +51,8 @@ def restore_copies(moment: str) -> dict[str, object]:
         raise DeployError(NO_BACKUP)
     from litefs_django.backup.discovery import find_added  # needs the extra "backup"
 
-    shutil.rmtree(layout.RESTORED, ignore_errors=True)
-    layout.RESTORED.mkdir(mode=0o700)
+    shutil.rmtree(here.RESTORED, ignore_errors=True)
+    here.RESTORED.mkdir(mode=0o700)
     try:
         at = parse_moment(moment, _RESTORE)
     except CommandError as error:
@@ -61,7 +61,7 @@ def restore_copies(moment: str) -> dict[str, object]:
     mount_paths = []
     lines = []
     for name in [*aliases, *find_added(settings.backup, aliases)]:
-        copy = layout.RESTORED / name
+        copy = here.RESTORED / name
         try:
             summary = _restore(settings.backup, copy, at)
         except (CommandError, LiteFSError, OSError, sqlite3.Error) as error:
@@ -86,13 +86,13 @@ def restore_kept(name: str) -> dict[str, object]:
     """Like `restore_copies`, from the copy with this name on this machine. The name stands for the moment."""
     settings = site_conf.read()
     store = CopyStore()
-    shutil.rmtree(layout.RESTORED, ignore_errors=True)
-    layout.RESTORED.mkdir(mode=0o700)
+    shutil.rmtree(here.RESTORED, ignore_errors=True)
+    here.RESTORED.mkdir(mode=0o700)
     try:
         kept = store.find(name)
         if kept is None:
             raise DeployError(f"The copy {name} is missing.")
-        store.extract(kept, layout.RESTORED)
+        store.extract(kept, here.RESTORED)
         present = LiteFSMount(settings.mount_path, settings.run_path).database_names()
     except (LiteFSError, OSError) as error:
         raise DeployError(f"{as_sentence(error)} Nothing was changed.") from error
@@ -105,9 +105,9 @@ def restore_kept(name: str) -> dict[str, object]:
         lines.append(f"Warning: {file} was deleted since. {MAY_BE_REUSED}")
     for alias, file in copies.names().items():
         if file in kept.files:
-            _refuse_later_migrations(alias, layout.RESTORED / file)
+            _refuse_later_migrations(alias, here.RESTORED / file)
         else:
-            (layout.RESTORED / file).touch()  # it was empty then, which decides the release that fits
+            (here.RESTORED / file).touch()  # it was empty then, which decides the release that fits
     return {"files": [str(settings.mount_path / file) for file in kept.files], "lines": lines, "moment": name}
 
 
@@ -166,12 +166,12 @@ def find_later_migrations(alias: str, copy: Path) -> list[str]:
 
 def import_restored(files: list[str]) -> None:
     """Replace the databases at these paths on the mount by the files that `restore_copies` or `restore_kept` made."""
-    intent = Intent.parse(read_text(layout.INTENT))
+    intent = Intent.parse(read_text(here.INTENT))
     if intent and not is_copy_name(intent.moment):
         # The undo can select only whole seconds of the backup. The limit is for a clock that was set back.
         wait_for(lambda: time.time() >= intent.undo_second + 1, timeout=1, pause=_CLOCK_INTERVAL)
     for file in files:
-        call_command("litefs_import", file, layout.RESTORED / Path(file).name, interactive=False)
+        call_command("litefs_import", file, here.RESTORED / Path(file).name, interactive=False)
 
 
 def check_undo(second: int, databases: list[str], timeout: float) -> dict[str, object]:

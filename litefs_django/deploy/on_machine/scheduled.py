@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from typing import NamedTuple
 
 from litefs_django.deploy import layout
+from litefs_django.deploy.this_site import here
 from litefs_django.health.rules import Problem, Rule
 from litefs_django.system.systemd import next_run
 
@@ -36,7 +37,7 @@ class Run(NamedTuple):
 def last_runs(units: Iterable[str]) -> Iterator[Run]:
     """Yield the last run of each of these units that has a record."""
     for unit in units:
-        path = layout.SCHEDULED / unit
+        path = here.SCHEDULED / unit
         try:
             version, *result = path.read_text().split()
             ended = path.stat().st_mtime
@@ -50,10 +51,10 @@ def last_runs(units: Iterable[str]) -> Iterator[Run]:
 
 def forget_runs_before(times: Mapping[str, float]) -> None:
     """Remove the records of the units that another machine has run since."""
-    units = [path.name for path in layout.SCHEDULED.iterdir() if path.name in times]
+    units = [path.name for path in here.SCHEDULED.iterdir() if path.name in times]
     for run in last_runs(units):
         if run.ended < times[run.unit]:
-            (layout.SCHEDULED / run.unit).unlink()
+            (here.SCHEDULED / run.unit).unlink()
 
 
 def overdue_runs(commands: Mapping[str, str], node: str) -> Iterator[Problem]:

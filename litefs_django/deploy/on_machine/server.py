@@ -7,6 +7,7 @@ which orders.py derives what should run.
 import json
 import logging
 import math
+import os
 import shutil
 import signal
 import socket
@@ -20,8 +21,9 @@ from functools import partial
 from pathlib import Path
 
 from litefs_django.deploy import layout
+from litefs_django.deploy.journal import log_to_journal, to_journal
 from litefs_django.deploy.on_machine.changes import Changes
-from litefs_django.deploy.on_machine.machine_files import read_manifest, read_number, read_text, without_site_variables
+from litefs_django.deploy.on_machine.machine_files import read_manifest, read_number, read_text, read_variables
 from litefs_django.deploy.on_machine.orders import Order, Peers, ReaderSource, ServerState, read_order
 from litefs_django.deploy.on_machine.preloading import Preloaded, Spawn, has_memory_for
 from litefs_django.deploy.on_machine.ready_lease import ReadyLease
@@ -30,6 +32,7 @@ from litefs_django.deploy.on_machine.sharing import mount_shared
 from litefs_django.deploy.on_machine.status_socket import serve_status
 from litefs_django.deploy.on_machine.waiting_room import WaitingRoom
 from litefs_django.deploy.pausing import Point
+from litefs_django.deploy.this_site import here
 from litefs_django.supervisor.os_signals import FORWARDED
 from litefs_django.supervisor.supervisor_config import SupervisorConfig
 from litefs_django.system.atomic_file import write_atomically
@@ -72,13 +75,13 @@ def _listen(path: Path) -> socket.socket:
 
 
 def _spawn_migrate(release: Path, variables: Mapping[str, str]) -> subprocess.Popen[bytes]:
-    command = [str(release / "run"), "python", "manage.py", "litefs_migrate"]
-    return subprocess.Popen(command, env={**without_site_variables(), **variables})
+    command = [*to_journal("migrate", "info"), str(release / "run"), "python", "manage.py", "litefs_migrate"]
+    return subprocess.Popen(command, env={**os.environ, **variables})
 
 
 def _spawn_copy(release: Path, aliases: Sequence[str] | None, variables: Mapping[str, str]) -> subprocess.Popen[bytes]:
     command = [str(release / "run"), "python", "manage.py", "litefs_deploy", "--task=copy_for_reading"]
-    environment = {**without_site_variables(), **variables}
+    environment = {**os.environ, **variables}
     with tempfile.TemporaryFile() as arguments:
         arguments.write(json.dumps({"aliases": aliases}).encode())
         arguments.seek(0)
@@ -86,7 +89,7 @@ def _spawn_copy(release: Path, aliases: Sequence[str] | None, variables: Mapping
 
 
 def _spawn_server(release: Path, listener: socket.socket, variables: Mapping[str, str]) -> subprocess.Popen[bytes]:
-    variables = {**variables, "LISTEN_FDS": "2", "LITEFS_READS_FILE": str(layout.reads_marker(release))}
+    variables = {**variables, "LISTEN_FDS": "2", "LITEFS_READS_FILE": str(here.reads_marker(release))}
     return _spawn_gunicorn(release, listener, variables, descriptor=_SECOND_SOCKET)
 
 
@@ -94,7 +97,7 @@ def _spawn_reader(release: Path, source: ReaderSource, variables: Mapping[str, s
     # application.py recognizes a reader by LITEFS_COPY_PATH, even if that is empty.
     variables = {**variables, "LISTEN_FDS": "1", "LITEFS_COPY_PATH": ""}
     if source is ReaderSource.COPY:
-        variables["LITEFS_COPY_PATH"] = str(layout.READER_COPY)
+        variables["LITEFS_COPY_PATH"] = str(here.READER_COPY)
     else:
         # Writes wait for the last requests of the reader on the mount, and a stream never ends.
         variables["GUNICORN_CMD_ARGS"] = "--graceful-timeout=5"
@@ -104,7 +107,7 @@ def _spawn_reader(release: Path, source: ReaderSource, variables: Mapping[str, s
 
 
 def _reader_socket(source: ReaderSource) -> Path:
-    return layout.RUN / f"{source}.socket"
+    return here.RUN / f"{source}.socket"
 
 
 def _spawn_gunicorn(
@@ -120,7 +123,7 @@ def _spawn_gunicorn(
     # and gets the listener as its stdin. It also sets the settings module, which `run` would overwrite.
     script = f'DJANGO_SETTINGS_MODULE=$1 LISTEN_PID=$$ exec gunicorn --config "$0" {descriptor}<&0 < /dev/null'
     command = [str(release / "run"), "sh", "-c", script, str(release / "gunicorn.conf.py"), settings]
-    environment = {**without_site_variables(), **variables}
+    environment = {**os.environ, **variables}
     return subprocess.Popen(command, env=environment, stdin=listener.fileno(), pass_fds=[_SOCKET])
 
 
@@ -159,6 +162,7 @@ class ServerRunner:
         self._is_stopping = False  # never reset
         self._server: subprocess.Popen[bytes] | None = None  # None after a planned stop, but not after a crash
         self._last_release: Path | None = None  # of the last server; readers use it, also after that has stopped
+        self._last_start = (0, "")  # the generation and the variables with which that server has started
         self._reader: subprocess.Popen[bytes] | None = None
         self._reader_source = ReaderSource.UNSET  # kept after a failed start, so that it is not repeated
         self._ending: list[subprocess.Popen[bytes]] = []  # have received SIGTERM, but still run
@@ -206,7 +210,7 @@ class ServerRunner:
         if order.state != "held" or order.reader is ReaderSource.FORBIDDEN:
             self._end_reader()
         # Without a deploy, a pinned machine may be held for days.
-        if order.state != "held" or not exists(layout.LOCK_TOKEN):
+        if order.state != "held" or not exists(here.LOCK_TOKEN):
             self._discard(*self._preloaded)
         self._end(self._server)
         self._server = None
@@ -217,7 +221,7 @@ class ServerRunner:
         if self._order.reader is ReaderSource.COPY:
             self._replace_reader()
         elif self._order.reader is ReaderSource.FORBIDDEN:
-            write_atomically(layout.READER_STATUS, f"{ReaderSource.FORBIDDEN} failed")
+            write_atomically(here.READER_STATUS, f"{ReaderSource.FORBIDDEN} failed")
         self._write_state(self._order.state)
         self._sleep(math.inf)
 
@@ -226,7 +230,7 @@ class ServerRunner:
         order = read_order(self._peers)
         if order.state == "stopped" and not self._is_stopping:
             # The script `start` compares this file with the machine's own generation.
-            write_atomically(layout.NEWEST_GENERATION, str(self._peers.newest))
+            write_atomically(here.NEWEST_GENERATION, str(self._peers.newest))
             self._is_stopping = True
         return Order("stopped", order.release, order.generation) if self._is_stopping else order
 
@@ -252,7 +256,7 @@ class ServerRunner:
 
     def _start_release(self) -> bool:
         """Migrate and start the ordered release, unless it runs already. Return False if that fails."""
-        if self._last_release == self._order.release and not self._is_server_gone():
+        if self._last_release == self._order.release and not (self._is_server_gone() or self._has_old_variables()):
             return True
         self._write_state("starting")
         try:
@@ -263,6 +267,11 @@ class ServerRunner:
         if not self._migrate():
             return False
         return self._replace_server()
+
+    def _has_old_variables(self) -> bool:
+        """Return True if the variables have changed, and the switch that follows this has come."""
+        generation, variables = self._last_start
+        return generation != self._order.generation and variables != read_variables()
 
     def _is_server_gone(self) -> bool:
         return self._server is None or self._server.poll() is not None
@@ -279,14 +288,14 @@ class ServerRunner:
         self._write_state("serving")
         if prepares_hold:
             self._prepare_hold()
-        elif exists(layout.READER_COPY):
+        elif exists(here.READER_COPY):
             # The last reader uses the copies until it exits.
             self._wait_for_exits()
-            shutil.rmtree(layout.READER_COPY, ignore_errors=True)
+            shutil.rmtree(here.READER_COPY, ignore_errors=True)
 
     def _migrate(self) -> bool:
         """Run litefs_migrate, unless the deploy has found nothing to migrate here. Return False if it fails."""
-        if self.has_server() and read_number(layout.MIGRATED) == self._order.generation:
+        if self.has_server() and read_number(here.MIGRATED) == self._order.generation:
             return True
         release = self._order.release
         return self._await_success(self._resume(_Step.MIGRATE, release) or _spawn_migrate(release, {}))
@@ -302,27 +311,29 @@ class ServerRunner:
     def _replace_server(self) -> bool:
         """Start the new server on the same sockets. Stop the old one once the new one has loaded the site."""
         release = self._order.release
+        start = (self._order.generation, read_variables())
         spawn = partial(_spawn_server, release, self._second_socket)
         process = self._resume(_Step.SERVER, release) or self._start_gunicorn(spawn)
         if process is None:
             return False
         self._end(self._server)
         self._server = process
+        self._last_start = start
         if self._last_release is not None and self._last_release != release:
-            layout.reads_marker(self._last_release).unlink(missing_ok=True)
+            here.reads_marker(self._last_release).unlink(missing_ok=True)
         self._last_release = self._order.release
         return True
 
     def _prepare_hold(self) -> None:
         """Start a reader if the running release has READS, preload the later processes, and report to the deploy."""
         release = self._order.release
-        if exists(layout.reads_marker(release)):
+        if exists(here.reads_marker(release)):
             self._replace_reader()
             return
         assert self._server is not None
         self._discard(*self._preloaded)  # of an earlier hold
         self._preload(release, self._server, has_reader=False)
-        write_atomically(layout.READER_STATUS, f"{ReaderSource.MOUNT} unneeded")
+        write_atomically(here.READER_STATUS, f"{ReaderSource.MOUNT} unneeded")
 
     def _replace_reader(self) -> None:
         """Start the reader of the order, with the last server's release, and report the result to the deploy."""
@@ -342,7 +353,7 @@ class ServerRunner:
         if source is ReaderSource.MOUNT:
             self._owes_copies = _Step.COPY in self._preloaded
             state = "preloaded" if self._owes_copies else state
-        write_atomically(layout.READER_STATUS, f"{source} {state}")
+        write_atomically(here.READER_STATUS, f"{source} {state}")
 
     def _start_reader(self, release: Path, source: ReaderSource) -> subprocess.Popen[bytes] | None:
         if source is ReaderSource.MOUNT:
@@ -350,7 +361,7 @@ class ServerRunner:
         elif self._owes_copies:
             if not self._make_copies(release):
                 return None
-        elif source is ReaderSource.COPY and exists(layout.READER_COPY / layout.UNCOPIED):
+        elif source is ReaderSource.COPY and exists(here.READER_COPY / layout.UNCOPIED):
             # The task was preloaded before this process restarted, so nothing makes the copies.
             return None
         return self._resume(_Step.READER, release) or self._start_gunicorn(partial(_spawn_reader, release, source))
@@ -362,7 +373,7 @@ class ServerRunner:
             # A deploy that has lost this machine goes on to migrate.
             return self._peers.newest > self._order.generation
 
-        write_atomically(layout.READER_STATUS, "copying")
+        write_atomically(here.READER_STATUS, "copying")
         process = self._resume(_Step.COPY, release)
         return process is not None and self._await_success(process, is_outdated) and not is_outdated()
 
@@ -371,19 +382,17 @@ class ServerRunner:
 
         `gunicorn` runs the `old` release, and shows how much memory the site needs.
         """
-        plan = read_text(layout.HOLD_PLAN)
+        plan = read_text(here.HOLD_PLAN)
         pairs = 2 if has_reader else 1
         if not plan or not has_memory_for(pairs * _PRELOADED_SIZE, like=gunicorn.pid):
             return
         fields = json.loads(plan)
         new = old.with_name(fields["release"])
-        old_manifest = read_manifest(old)
-        new_manifest = read_manifest(new)
         # The site may use its shared directories while it loads, and new ones are mounted only after the switch.
-        if new_manifest.get("can_pause") and new_manifest.get("shared") == old_manifest.get("shared"):
+        if read_manifest(new).get("shared") == read_manifest(old).get("shared"):
             self._preloaded[_Step.MIGRATE] = Preloaded(new, partial(_spawn_migrate, new), Point.CONNECTED)
             self._preloaded[_Step.SERVER] = Preloaded(new, partial(_spawn_server, new, self._second_socket))
-        if has_reader and old_manifest.get("can_pause"):
+        if has_reader:
             self._preloaded[_Step.COPY] = Preloaded(old, partial(_spawn_copy, old, fields["aliases"]))
         self._await_pauses()
         if _Step.COPY in self._preloaded:
@@ -408,7 +417,7 @@ class ServerRunner:
             self._preloaded.pop(step).discard()
 
     def _end_reader(self) -> None:
-        layout.READER_STATUS.unlink(missing_ok=True)
+        here.READER_STATUS.unlink(missing_ok=True)
         self._room.reader = None
         self._end(self._reader)
         self._reader = None
@@ -416,10 +425,10 @@ class ServerRunner:
 
     def _start_gunicorn(self, spawn: Spawn) -> subprocess.Popen[bytes] | None:
         """Start a gunicorn. Return it once it has loaded the site, or else None."""
-        for stale in layout.RUN.glob(f"{_READY}*"):
+        for stale in here.RUN.glob(f"{_READY}*"):
             stale.unlink()
         # Each start has its own name, because a late worker of another start creates its file again.
-        ready = layout.RUN / f"{_READY}-{time.monotonic_ns()}"
+        ready = here.RUN / f"{_READY}-{time.monotonic_ns()}"
         process = spawn({"LITEFS_READY_FILE": str(ready)})
         is_ready = False
         try:
@@ -455,26 +464,28 @@ class ServerRunner:
         release = self._order.release.name
         generation = self._order.generation
         hint = " (this machine has missed a deploy: see `litefs_deploy status`)" if state == "outdated" else ""
-        logger.info("release %s: %s%s", release, state, hint)
-        write_atomically(layout.SERVER_STATUS, f"{state} {release} {generation}\n")
+        level = logging.WARNING if state in ("failed", "outdated") else logging.INFO
+        logger.log(level, "release %s: %s%s", release, state, hint)
+        write_atomically(here.SERVER_STATUS, f"{state} {release} {generation}\n")
 
 
 def main() -> None:
-    logging.basicConfig(level=logging.INFO, format="server | %(message)s")
+    log_to_journal("server")
+    os.umask(0o022)  # Caddy opens the files of this process. The script `run` sets the site's own again.
     config = SupervisorConfig.read(Path(sys.argv[1], "node.json"))
-    changes = Changes(layout.CURRENT, layout.HOLD_REQUESTS, layout.RUN / _READY)
+    changes = Changes(here.CURRENT, here.HOLD_REQUESTS, here.RUN / _READY)
     changes.include_signals()
     peers = Peers(config, changes.wake)
     reporter = Reporter(config, peers)
-    room = WaitingRoom(socket.socket(fileno=_SOCKET), layout.SERVER_SOCKET)
-    runner = ServerRunner(peers, reporter, room, _listen(layout.SERVER_SOCKET), changes, config.run_path)
+    room = WaitingRoom(socket.socket(fileno=_SOCKET), here.SERVER_SOCKET)
+    runner = ServerRunner(peers, reporter, room, _listen(here.SERVER_SOCKET), changes, config.run_path)
     for number in (signal.SIGTERM, *FORWARDED):
         signal.signal(number, runner.on_signal)
     peers.start()
-    lease = ReadyLease(layout.READY_SECONDS, layout.SERVER_SOCKET, runner.has_server)
+    lease = ReadyLease(here.READY_SECONDS, here.SERVER_SOCKET, runner.has_server)
     lease.start()
     reporter.start()
-    serve_status(layout.STATUS_SOCKET, config)
+    serve_status(here.STATUS_SOCKET, config)
     runner.run()
     room.close()
     # A stop can fit between two checks, and all Caddys would still find this machine ready.

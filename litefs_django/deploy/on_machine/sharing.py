@@ -6,8 +6,8 @@ from pathlib import Path
 
 from litefs_django.cluster.peers.control import ask
 from litefs_django.conf.directories import real_shared_path
-from litefs_django.deploy import layout
 from litefs_django.deploy.on_machine.machine_files import read_manifest
+from litefs_django.deploy.this_site import here
 
 _TIMEOUT = 90.0  # seconds; the supervisor gives up earlier
 
@@ -18,12 +18,12 @@ def mount_shared(release: Path, run_path: Path, *, is_trial: bool = False) -> No
     A trial leaves out those that the running release keeps on this machine, because the deploy may still fail.
     """
     shared = read_manifest(release).get("shared", {})
-    if is_trial and os.path.exists(layout.CURRENT):
-        kept = read_manifest(layout.CURRENT).get("directories", ())
+    if is_trial and os.path.exists(here.CURRENT):
+        kept = read_manifest(here.CURRENT).get("directories", ())
         shared = {name: path for name, path in shared.items() if not _overlaps(path, kept)}
     if shared:
         # The owner may have moved a directory to another disk.
-        paths = {name: os.fspath(real_shared_path(layout.DIRECTORIES / path)) for name, path in shared.items()}
+        paths = {name: os.fspath(real_shared_path(here.DIRECTORIES / path)) for name, path in shared.items()}
         ask(run_path, "share", timeout=_TIMEOUT, directories=paths)
 
 

@@ -17,7 +17,7 @@ from litefs_django.checks.alerts import check_alert_urls
 from litefs_django.checks.base import is_litefs_mounted
 from litefs_django.conf import site_conf
 from litefs_django.db.backends.sqlite3.read_confirmation import confirmed_reads
-from litefs_django.deploy import layout
+from litefs_django.deploy.common.site import has_alerts, needed_extras
 from litefs_django.deploy.common.task_results import check_texts
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.on_machine import copies, keeping, migrations, moved_uploads
@@ -36,6 +36,7 @@ from litefs_django.deploy.on_machine.site_files.unshared import find_in_release
 from litefs_django.deploy.on_machine.stored_links import check_stored_domains, check_stored_links
 from litefs_django.deploy.on_machine.trial import Page, try_server
 from litefs_django.deploy.on_machine.unapplying import unapply
+from litefs_django.deploy.this_site import here
 from litefs_django.system.paths import exists
 from litefs_django.system.threads import run_in_thread
 
@@ -87,6 +88,8 @@ def trial(release: str, domain: str, path: str, visits_admin: bool = False) -> d
         "has_later_migrations": has_later_migrations,
         "flaws": flaws,
         "untried": untried,
+        "extras": needed_extras(site_conf.read()),
+        "has_alerts": has_alerts(site_conf.read()),
         "unshared": [asdict(files) for files in find_in_release(Path(release))],
     }
 
@@ -121,7 +124,7 @@ def databases_with_tables() -> list[str]:
 
 def drop_tables() -> None:
     """Empty the databases, which a refused first deploy has filled."""
-    if exists(layout.GENERATION):
+    if exists(here.GENERATION):
         raise DeployError("A release has served these databases.")
     for alias in databases_with_tables():
         with connections[alias].schema_editor() as editor, connections[alias].cursor() as cursor:
@@ -153,6 +156,7 @@ _ALL: list[Callable[..., object]] = [
     keeping.keep_before_restore,
     keeping.keep_daily,
     keeping.keep_exported,
+    keeping.keep_for_staging,
     migrations.known_migrations,
     moved_uploads.check_uploads,
     moved_uploads.move_uploads,

@@ -20,6 +20,7 @@ from litefs_django.deploy import layout
 from litefs_django.deploy.common.visit import Get, Response, Visit, fetch, page_problem
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.isolation.rules import ISOLATED_PYTHON
+from litefs_django.deploy.this_site import here
 from litefs_django.system import unix_socket
 
 _TIMEOUT = 120.0  # seconds
@@ -106,7 +107,7 @@ def find_flaws(get: Get, release: Path, domains: Sequence[str], path: str) -> di
         roots = [release]
         if _HASH_IN_NAME.search(name):
             # A page from the site's cache still has the hashes of the running release.
-            roots.append(layout.CURRENT)
+            roots.append(here.CURRENT)
         is_found = any(os.path.exists(f"{root}/static/{name}") for root in roots)
         return Response(200) if is_found else get(url, headers)
 

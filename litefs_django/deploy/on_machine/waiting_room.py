@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import Any
 
 from litefs_django.cluster.peers.applications import MUST_WAIT
-from litefs_django.deploy import layout
 from litefs_django.deploy.layout import MAX_WAIT, NOT_SAVED, RETRY_AFTER
 from litefs_django.deploy.on_machine.preloading import free_memory
+from litefs_django.deploy.this_site import here
 from litefs_django.forwarding.wire import holds
 from litefs_django.forwarding.wire.signing import HOP
 from litefs_django.ipc import overload
@@ -227,7 +227,7 @@ def _check_health(request: _Request) -> bytes | None:
     if path not in ("/litefs/serving", "/litefs/readiness"):
         return None
     # Visitors may come here during a pause, but a machine whose own server runs should get their requests.
-    passes = path == "/litefs/serving" and exists(layout.PAUSED)
+    passes = path == "/litefs/serving" and exists(here.PAUSED)
     status = HTTPStatus.OK if passes else HTTPStatus.SERVICE_UNAVAILABLE
     headers = "Cache-Control: no-store\r\nContent-Length: 0\r\nConnection: close"
     return f"HTTP/1.1 {status} {status.phrase}\r\n{headers}\r\n\r\n".encode()

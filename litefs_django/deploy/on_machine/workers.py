@@ -3,19 +3,21 @@
 import fcntl
 import json
 import math
+import os
 import secrets
 import signal
 import subprocess
 import threading
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from litefs_django.deploy import layout
+from litefs_django.deploy.journal import label_of, to_journal
 from litefs_django.deploy.on_machine.changes import Changes
-from litefs_django.deploy.on_machine.machine_files import read_manifest, read_text, without_site_variables
+from litefs_django.deploy.on_machine.machine_files import read_manifest, read_text, read_variables
+from litefs_django.deploy.this_site import here
 from litefs_django.ipc.node_file import RUN_ID_VARIABLE
 from litefs_django.ipc.unfinished_tasks import Drain
 from litefs_django.system.atomic_file import write_atomically
@@ -49,7 +51,7 @@ class Exits:
         self._faults: dict[str, tuple[str, float]] = {}  # by command: the message, and its monotonic expiry time
 
     def record(self, command: str, code: int) -> None:
-        print(f"{command} exited with {code}", flush=True)  # noqa: T201
+        print(f"WARNING {command} exited with {code}", flush=True)  # noqa: T201
         now = time.monotonic()
         recent = [earlier for earlier in self._recent.get(command, ()) if now - earlier.time < _HISTORY]
         recent.append(_Exit(code, now))
@@ -60,18 +62,18 @@ class Exits:
             self._faults[command] = (f'The worker "{command}" keeps exiting (code {code}).', now + _RECOVERED)
             # The workers must restart, even if the report cannot be written.
             with suppress(OSError):
-                write_atomically(layout.EXITING_WORKERS, json.dumps({self._release.name: list(self._faults.values())}))
+                write_atomically(here.EXITING_WORKERS, json.dumps({self._release.name: list(self._faults.values())}))
 
 
 def served_release() -> Path | None:
     """Return the release in the status that server.py's `_write_state` writes, or None while no worker may run."""
-    status = read_text(layout.SERVER_STATUS)
+    status = read_text(here.SERVER_STATUS)
     if not status:
         return None
     state, release, *_ = status.split()
-    if state != "serving" or exists(layout.HOLD_WORKERS):
+    if state != "serving" or exists(here.HOLD_WORKERS):
         return None
-    return layout.CURRENT.with_name("releases") / release
+    return here.CURRENT.with_name("releases") / release
 
 
 class _Worker:
@@ -93,46 +95,57 @@ class _Worker:
             self.next_start = time.monotonic() + _RESTART_DELAY
         if self.process is None and time.monotonic() >= self.next_start:
             # It inherits the lock with which litefs_run keeps it from running on two nodes.
-            arguments = [str(self._release / "run"), *self._command]
+            arguments = [*to_journal(label_of(self._command)), str(self._release / "run"), *self._command]
             self.process = subprocess.Popen(arguments, close_fds=False, env=self._environment)
 
 
 def run_workers(release: Path, stop: threading.Event, changes: Changes) -> None:
-    """Keep the workers running until `stop` is set or the release changes. Return when they have ended."""
+    """Keep the workers running until `stop` is set, or the release or its variables change.
+
+    Return when they have ended.
+    """
     commands = read_manifest(release)["workers"]
     exits = Exits(release)
+    variables = read_variables()
     # Tasks that the last stop has interrupted must not count as crashes.
-    environment = without_site_variables() | {RUN_ID_VARIABLE: secrets.token_hex(8)}
+    environment = os.environ | {RUN_ID_VARIABLE: secrets.token_hex(8)}
     workers = [_Worker(release, command, environment) for command in commands]
+    served = read_text(here.SERVER_STATUS)
+
+    def is_wanted() -> bool:
+        # New variables count from the next switch, which changes the server's status.
+        has_old_variables = read_text(here.SERVER_STATUS) != served and read_variables() != variables
+        return served_release() == release and not has_old_variables
+
     while True:
-        while not stop.is_set() and served_release() == release:
+        while not stop.is_set() and is_wanted():
             for worker in workers:
                 worker.keep_running(exits)
             starts = [worker.next_start for worker in workers if worker.process is None]
             # An exit or a signal ends this wait, too.
             changes.wait(min(starts, default=math.inf) - time.monotonic())
-        with closing(Drain(layout.LITEFS_RUN)) as drain:
-            if _let_tasks_finish(drain, release, stop):
-                layout.EXITING_WORKERS.unlink(missing_ok=True)
+        with closing(Drain(here.LITEFS_RUN)) as drain:
+            if _let_tasks_finish(drain, is_wanted, stop):
+                here.EXITING_WORKERS.unlink(missing_ok=True)
                 _stop_all([worker.process for worker in workers if worker.process])
                 return
 
 
-def _let_tasks_finish(drain: Drain, release: Path, stop: threading.Event) -> bool:
-    """Return True when the workers can be stopped; False if the release is served again, as after a canceled deploy.
+def _let_tasks_finish(drain: Drain, is_wanted: Callable[[], bool], stop: threading.Event) -> bool:
+    """Return True when the workers can be stopped; False if they are wanted again, as after a canceled deploy.
 
     litefs_run sends SIGTERM only after it has waited for the tasks itself, or if it cannot wait.
     """
     try:
         while drain.has_tasks() and not drain.is_late and not stop.is_set():
-            if served_release() == release:
+            if is_wanted():
                 return False
             with suppress(OSError):  # the disk of RUN is full; the deploy then reports that workers are missing
-                layout.FINISHING_TASKS.touch()
+                here.FINISHING_TASKS.touch()
             time.sleep(_TASK_INTERVAL)
         return True
     finally:
-        layout.FINISHING_TASKS.unlink(missing_ok=True)
+        here.FINISHING_TASKS.unlink(missing_ok=True)
 
 
 def _stop_all(processes: Collection[subprocess.Popen[bytes]]) -> None:
@@ -150,7 +163,7 @@ def _stop_all(processes: Collection[subprocess.Popen[bytes]]) -> None:
 def main() -> None:
     stop = threading.Event()
     signal.signal(signal.SIGTERM, lambda number, frame: stop.set())
-    changes = Changes(layout.SERVER_STATUS, layout.HOLD_WORKERS)
+    changes = Changes(here.SERVER_STATUS, here.HOLD_WORKERS)
     changes.include_signals()
     while not stop.is_set():
         release = served_release()
@@ -158,7 +171,7 @@ def main() -> None:
             changes.wait()
             continue
         # machine.sh takes this lock to wait until the workers have ended.
-        with layout.WORKERS_LOCK.open("a") as lock:
+        with here.WORKERS_LOCK.open("a") as lock:
             fcntl.flock(lock, fcntl.LOCK_SH)
             run_workers(release, stop, changes)
 

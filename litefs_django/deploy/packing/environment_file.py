@@ -25,7 +25,11 @@ from litefs_django.system.paths import exists
 if TYPE_CHECKING:
     from dotenv.parser import Binding
 
-_RESERVED = ("DJANGO_SETTINGS_MODULE", "HOME", "LITEFS_SECRET", "LITEFS_STATIC_ROOT", "NODE", "PATH")
+NAMES = "LITEFS_VARIABLES"  # a variable on the machines, with the names of the site's variables (templates/run)
+_RESERVED = (
+    *("DJANGO_SETTINGS_MODULE", "HOME", "NODE", "PATH", NAMES),
+    *("LITEFS_CANDIDATE", "LITEFS_SECRET", "LITEFS_SITE", "LITEFS_SITE_PORT", "LITEFS_STATIC_ROOT"),
+)
 
 
 def readable_variables(path: Path) -> dict[str, str]:
@@ -158,7 +162,7 @@ def create_environment_file(
 ) -> None:
     """Write a new file that git ignores, and only this user can read. Raise DeployError, or OSError if it exists."""
     text = "".join(as_line(name, value) for name, value in variables.items())
-    # Older versions misread a quoted value that ends with a backslash.
+    # Its older versions misread a quoted value that ends with a backslash.
     if {entry.key: entry.value for entry in _parse(text)} != variables:
         raise DeployError("The installed python-dotenv would misread a value. Upgrade it. Nothing was written.")
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)

@@ -59,9 +59,9 @@ def copy_without_machines(archive: Path, target: Path, names: Collection[str]) -
 
 def _without_peers(caddyfile: str, names: Collection[str]) -> str:
     """Remove each word with the address that release.py gives one of these peers. A witness is in no Caddyfile."""
-    addresses = "|".join(re.escape(f"{name}{layout.HOST_SUFFIX}:{layout.PROXY_PORT}") for name in names)
+    addresses = "|".join(rf"{re.escape(name)}\.(\w+\.)?{re.escape(layout.HOST_DOMAIN)}:\d+" for name in names)
     # A site's own template may add a scheme or quotes. The lookbehind keeps "old-web2" when "web2" leaves.
-    return re.sub(rf"[ \t]*\S*(?<![\w-])(?:{addresses})\S*", "", caddyfile)
+    return re.sub(rf"[ \t]*\S*(?<![\w.-])(?:{addresses})\S*", "", caddyfile)
 
 
 def without_machines(text: str, names: Collection[str]) -> str:

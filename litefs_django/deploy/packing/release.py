@@ -1,4 +1,4 @@
-"""A release: one archive with the site, its dependencies and secrets, and the files that run it."""
+"""A release: one archive with the site, its dependencies, and the files that run it."""
 
 import hashlib
 import hmac
@@ -18,13 +18,14 @@ from litefs_django.deploy import layout
 from litefs_django.deploy.common.intent import Origin
 from litefs_django.deploy.common.site import Site
 from litefs_django.deploy.common.visit import PROXY_FIX
+from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.journal import label_of
 from litefs_django.deploy.node_settings import MEDIA
 from litefs_django.deploy.on_machine.site_files.unshared import below_static
 from litefs_django.deploy.packing import git, own_package, python_build
-from litefs_django.deploy.packing.environment_file import as_shell
 from litefs_django.deploy.packing.git import Commit
 from litefs_django.deploy.packing.python_build import PythonBuild
-from litefs_django.deploy.packing.rendering import render
+from litefs_django.deploy.packing.rendering import OVERRIDES, render
 from litefs_django.deploy.packing.resolving import Resolution
 from litefs_django.litefs.install import binary
 from litefs_django.system.json_records import from_json
@@ -34,7 +35,9 @@ PYLOCK = "pylock.toml"
 _ID_LENGTH = 12  # hexadecimal digits
 _SCRIPTS = ("run", "start", "install", "install-python", "build", "add-hosts")
 # Each node has a directory in the release, beside these entries of the archive and of machine.sh.
-RESERVED_NAMES = {*_SCRIPTS, "environment", "fingerprint", "format", "installed", "site", "static", "unused", "venv"}
+RESERVED_NAMES = {*_SCRIPTS, "fingerprint", "format", "installed", "site", "static", "unused", "venv"}
+_CADDYFILES = ("Caddyfile", "options.Caddyfile", "proxies.Caddyfile", "routes.Caddyfile", "public.Caddyfile")
+_SHARED_CADDYFILE = "shared.Caddyfile"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -50,21 +53,23 @@ class Release:
     domain: str
     check_path: str
     other_domains: Sequence[str] = ()
-    python: PythonBuild | None = None  # releases of machine format 14 and earlier use the system's
+    python: PythonBuild | None = None  # None only in a release that is too old
     # These paths are relative to the directory "site" of the release.
     directories: Sequence[str] = ()  # they outlive the release
     uploads: str = ""  # MEDIA_ROOT, if the default storage is in the database
     shared: Mapping[str, str] = field(default_factory=dict)  # the path of each shared directory, by name
-    replaced_secrets: Sequence[str] = ()
+    variables: Sequence[str] = ()  # the names of those that it was deployed with
+    replaced_secrets: Sequence[str] = ()  # only in a release that is too old; the upgrade takes them over
     readers: Sequence[str] = ()  # the nodes with the PRIORITY 0
-    has_pylock: bool = False  # releases of machine format 13 and earlier lack that file
-    can_pause: bool = False  # True if its processes follow pausing.py
+    extras: Sequence[str] = ()  # of this package
+    leaving_time: int = 0  # the seconds that visitors need to leave a machine; 0 without DNS and BALANCER
     schedule: Mapping[str, str] = field(default_factory=dict)  # the command of each unit
     has_backup: bool | None = None  # None if the release does not say
     has_alerts: bool | None = None
     missing_workers: Sequence[str] = ()  # the commands that its task queues need, and `workers` lacks
     reduced_from: str = ""  # the release of which this is a copy without some machines
     # These are not part of the id, so a new commit of the same files is the same release.
+    memory: Mapping[str, int] = field(default_factory=dict)  # the bytes that each node needs
     commit: str = ""
     has_uncommitted_changes: bool = False
     packed_at: int = 0  # a Unix time; 0 if it is unknown
@@ -99,6 +104,7 @@ class ReleaseBuilder:
         self.site = site
         self.root = requirements.root  # the deployed directory: that of manage.py, or one above it
         self._requirements = requirements
+        self._layout = site.deploy.layout
         # Both have the names in the archive as their keys.
         self.rendered = dict(self._render())
         self.files = {f"site/{name}": path for name, path in files.items()}
@@ -117,9 +123,20 @@ class ReleaseBuilder:
         for name in _SCRIPTS:
             yield name, render(self.site.project, name, values)
         yield "gunicorn.conf.py", render(self.site.project, "gunicorn.conf.py-tpl", values)
+        yield _SHARED_CADDYFILE, self._render_shared(values)
         for node in self.site.deploy.machines:
             for name, text in self._render_node(node, values):
                 yield f"{node}/{name}", text
+
+    def _render_shared(self, values: Mapping[str, object]) -> str:
+        """Return the Caddyfile of the whole machine. Raise DeployError if the site may not change it."""
+        text = render(self.site.project, _SHARED_CADDYFILE, values)
+        if not self._layout.IS_FIRST and text != render(None, _SHARED_CADDYFILE, values):
+            raise DeployError(
+                f"The templates in {OVERRIDES} change {_SHARED_CADDYFILE}, which applies to all sites of a machine. "
+                f'Only the first site, whose "SITE" is "{layout.FIRST_SITE}", may do that. Move the change there.'
+            )
+        return text
 
     def _template_values(self) -> dict[str, object]:
         """Return the context of all templates. A project's own templates use these names, too."""
@@ -127,13 +144,14 @@ class ReleaseBuilder:
         deploy = site.deploy
         kind = "asgi" if site.is_asgi else "wsgi"
         return {
+            "layout": self._layout.for_templates(),
             "site": site,
             "deploy": deploy,
             "litefs_version": binary.VERSION,
             "directory": shlex.quote(site.project.relative_to(self.root).as_posix()),
             "import_paths": [shlex.quote(path) for path in site.import_paths],
             "directories": shlex.join(deploy.directories),
-            "shared_paths": [shlex.quote(f"{layout.DIRECTORIES}/{path}") for path in site.shared.values()],
+            "shared_paths": [shlex.quote(f"{self._layout.DIRECTORIES}/{path}") for path in site.shared.values()],
             "shared_static": below_static(deploy.shared_directories),
             "run_path": shlex.quote(site.run_path),
             "wheel": shlex.quote(own_package.WHEEL_NAME),
@@ -148,33 +166,36 @@ class ReleaseBuilder:
 
     def _render_node(self, node: str, values: dict[str, object]) -> Iterator[tuple[str, str]]:
         deploy = self.site.deploy
-        peers = [f"{name}{layout.HOST_SUFFIX}:{layout.PROXY_PORT}" for name in deploy.data_nodes if name != node]
+        peers = [self._layout.proxy_address(name) for name in deploy.data_nodes if name != node]
         own = values | {"node": node, "peers": peers, "is_witness": node in deploy.witnesses}
-        names = ["litefs-site.service"]
+        yield f"{self._layout.UNIT}.service", render(self.site.project, "litefs-site.service", own)
         if node not in deploy.witnesses:
-            names += ["litefs-site.socket", "Caddyfile", "public.Caddyfile"]
-            yield from self._render_schedule()
-        for name in names:
-            yield name, render(self.site.project, name, own)
+            yield f"{self._layout.UNIT}.socket", render(self.site.project, "litefs-site.socket", own)
+            yield from ((name, render(self.site.project, name, own)) for name in _CADDYFILES)
+            yield from self._render_schedule(values)
 
-    def _render_schedule(self) -> Iterator[tuple[str, str]]:
+    def _render_schedule(self, values: dict[str, object]) -> Iterator[tuple[str, str]]:
         for command, when in self.site.schedule.items():
             # systemd reads quotes as JSON does, and expands % and $ (systemd.service(5), "Command lines").
-            words = (json.dumps(word, ensure_ascii=False) for word in shlex.split(command))
-            values = {"command": " ".join(words).replace("%", "%%").replace("$", "$$"), "when": when}
+            words = shlex.split(command)
+            line = " ".join(json.dumps(word, ensure_ascii=False) for word in words)
+            own = {"command": line.replace("%", "%%").replace("$", "$$"), "when": when, "label": label_of(words)}
             for kind in ("service", "timer"):
-                yield f"{_unit(command)}.{kind}", render(self.site.project, f"scheduled.{kind}", values)
+                yield f"{self._unit(command)}.{kind}", render(self.site.project, f"scheduled.{kind}", values | own)
+
+    def _unit(self, command: str) -> str:
+        """Return the name of the systemd units for a scheduled command."""
+        return f"{self._layout.UNIT}-scheduled-{digest(command)}"
 
     def find_commit(self) -> Commit:
         shipped = [self.root / name.removeprefix("site/") for name in self.files]
         # These differ for litefs_settings.py, which is shipped from a temporary file.
         return git.find_commit(self.root, [*shipped, *self.files.values()])
 
-    def write(self, archive: Path, secret: str, replaced_secrets: Sequence[str], origin: Origin) -> Release:
+    def write(self, archive: Path, secret: str, memory: Mapping[str, int], origin: Origin) -> Release:
         """Write the archive, and return its manifest. The ids depend on `secret`, so they reveal nothing."""
         site = self.site
         contents = {name: text.encode() for name, text in self.rendered.items()}
-        contents["environment"] = as_shell(site.environment).encode()
         contents[own_package.WHEEL_NAME] = own_package.make_wheel()
         ids = self._compute_ids(contents, secret)
         release = Release(
@@ -191,11 +212,12 @@ class ReleaseBuilder:
             directories=self._outermost_directories(),
             uploads=site.media_root if site.stores_uploads else "",
             shared=site.shared,
-            replaced_secrets=replaced_secrets,
+            variables=sorted(site.environment),
             readers=site.readers,
-            has_pylock=True,
-            can_pause=True,
-            schedule={_unit(command): command for command in site.deploy.schedule},
+            extras=site.extras,
+            leaving_time=site.deploy.dns_ttl if site.deploy.dns or site.deploy.balancer else 0,
+            memory=memory,
+            schedule={self._unit(command): command for command in site.deploy.schedule},
             has_backup="backup" in site.extras,
             has_alerts=site.has_alerts,
             missing_workers=site.missing_workers,
@@ -221,12 +243,14 @@ class ReleaseBuilder:
         salt = hmac.digest(secret.encode(), b"release", "sha256").hex()
         generated = {name: hashlib.sha256(data).hexdigest() for name, data in contents.items()}
         code = {name: [_file_digest(path), _is_executable(path)] for name, path in self.files.items()}
-        units = [text for name, text in self.rendered.items() if name.endswith(("start", "/litefs-site.service"))]
+        starting = ("start", f"/{self._layout.UNIT}.service")
+        units = [text for name, text in self.rendered.items() if name.endswith(starting)]
         release = _id_of(
             salt=salt,
             code=code,
             generated=generated,
             deploy=asdict(self.site.deploy),
+            variables=sorted(self.site.environment.items()),  # BUILD may use them
         )
         venv = _id_of(
             wheel=generated[own_package.WHEEL_NAME],
@@ -239,7 +263,6 @@ class ReleaseBuilder:
             venv=venv,
             units=units,
             node_settings=dict(self.site.node_settings),
-            environment=generated["environment"],
         )
         return _Ids(release, venv, fingerprint)
 
@@ -255,16 +278,9 @@ class ReleaseBuilder:
 
 def _mode(name: str) -> int:
     """Return the permissions of a generated file. Other users must not read the site's secrets."""
-    if name == "environment":
-        return 0o640
-    if name == PYLOCK:
+    if name == PYLOCK or name.endswith("Caddyfile"):
         return 0o600
     return 0o755 if name in _SCRIPTS else 0o644
-
-
-def _unit(command: str) -> str:
-    """Return the name of the systemd units for a scheduled command."""
-    return f"litefs-site-scheduled-{digest(command)}"
 
 
 def _id_of(**parts: object) -> str:

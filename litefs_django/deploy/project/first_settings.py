@@ -16,12 +16,16 @@ from litefs_django.deploy.common.development_data import local_databases, unused
 from litefs_django.deploy.common.fix import Fix
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
+from litefs_django.deploy.layout import SiteLayout
+from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import resolve_destination
+from litefs_django.deploy.machines.neighbours import choose_place
 from litefs_django.deploy.packing.environment_file import readable_variables
 from litefs_django.deploy.packing.import_paths import is_in_project
 from litefs_django.deploy.packing.rendering import render
 from litefs_django.deploy.packing.requirements import find_root
 from litefs_django.deploy.project import upload_access
+from litefs_django.deploy.project.inheriting import Inherited
 from litefs_django.deploy.project.loading import PLACEHOLDER, LoadedSettings, Loader, base_module
 from litefs_django.deploy.project.project import Project
 from litefs_django.deploy.project.settings_file import SettingsFile, is_default_module
@@ -99,7 +103,8 @@ class Draft:
 
     project: Path  # the directory of manage.py
     values: Mapping[str, object]  # for the template
-    own: Fix  # the part of LITEFS_DEPLOY that the site's own settings have for litefs_local
+    own: Fix  # the part of LITEFS_DEPLOY that production has, or the site's own settings for litefs_local
+    has_jobs: bool = True  # False if the owner wants neither workers nor a schedule
 
     def render(self, fix: Fix) -> str:
         """Return the text of the module with this fix."""
@@ -142,6 +147,7 @@ def draft_settings(
         loaded=loaded,
     )
     compiles = _lacks_translations(project)
+    place = _find_place(deploy, console)
     values = {
         "media_root": _new_media_root(project),
         "module": module,
@@ -151,17 +157,31 @@ def draft_settings(
         "domain": json.dumps(deploy.domains[0]),  # JSON's strings and lists are valid Python
         "machines": _as_python(deploy.machines),
         "witnesses": json.dumps(deploy.witnesses),
+        "site": "" if vars(place) == vars(SiteLayout()) else place.NAME,
+        "port": place.RELAY_PORT,
         "balancer": deploy.balancer,
         "dns": deploy.dns,
         "backup": backup and json.dumps(backup),
         "bind_address": "::" if any(map(_has_only_ipv6, deploy.machines.values())) else "0.0.0.0",
         "database_names": json.dumps(_database_names(loaded, console), ensure_ascii=False),
         "renamed_databases": _as_python(_renamed_databases(loaded)),
-        "public_uploads": _public_uploads(file, loaded, console, is_dry_run=is_dry_run),
         "build": json.dumps([f"python manage.py {command}" for command in _build_commands(loaded, compiles)]),
         "packages": json.dumps(["gettext"] if compiles else []),
     }
+    if inherited := Inherited.find(file, checkout, console, is_dry_run=is_dry_run):
+        return Draft(
+            project=file.project, values={**values, **inherited.values}, own=inherited.fix, has_jobs=inherited.has_jobs
+        )
+    values["public_uploads"] = _public_uploads(file, loaded, console, is_dry_run=is_dry_run)
     return Draft(project=file.project, values=values, own=_own_choices(loaded, deploy))
+
+
+def _find_place(deploy: DeploySettings, console: Console) -> SiteLayout:
+    """Return a name and ports that no other site has on these machines."""
+    cluster = Cluster(deploy, console)
+    with suppress(DeployError):  # the checks report it, together with the other problems
+        cluster.connect()
+    return choose_place(cluster.machines, deploy.domains[0])
 
 
 def _own_choices(loaded: LoadedSettings, deploy: DeploySettings) -> Fix:

@@ -80,7 +80,10 @@ class SettingsFile:
             raise as_missing_call(self.path, self.text, loaded.values)
         if loaded.stand_ins and PLACEHOLDER in str(raw):
             raise DeployError(f"{self.path} needs the variables {', '.join(loaded.stand_ins)}. Add them to {env_file}.")
-        return parse_deploy_settings({"ENV_FILE": f".env.{self.name}", **raw}), loaded
+        deploy = parse_deploy_settings({"ENV_FILE": f".env.{self.name}", **raw})
+        if list(loaded.values[layout.SETTINGS_PLACE]) != [deploy.site, deploy.port]:
+            raise DeployError(f'In {self.path}, set "SITE" and "PORT" before the call of configure_machine().')
+        return deploy, loaded
 
     def check_separate(self, deploy: DeploySettings, loaded: LoadedSettings, checkout: Loader) -> None:
         """Raise DeployError if this file, perhaps a copy, reaches the site or the data of another deployment."""

@@ -21,8 +21,8 @@ from litefs_django.deploy import layout
 from litefs_django.deploy.isolation.libraries import explaining_failure
 from litefs_django.deploy.isolation.rules import Isolation
 
-# node_settings.py reads these. They are never the reason why settings fail.
-_OF_THE_MACHINES = ("LITEFS_DEPLOYED", "LITEFS_OUTDATED")
+# node_settings.py and this_site.py read these. They are never the reason why settings fail.
+_OF_THE_MACHINES = ("LITEFS_DEPLOYED", "LITEFS_OUTDATED", "LITEFS_SITE", "LITEFS_SITE_PORT")
 _STANDARD_LIBRARY = (sysconfig.get_path("stdlib"), "<frozen ")
 _ENVIRON_MODULES = ("os", "collections.abc", "_collections_abc")  # with the code of os.getenv() and os.environ.get()
 

@@ -7,8 +7,8 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Self
 
-from litefs_django.deploy import layout
 from litefs_django.deploy.records.plan import Record
+from litefs_django.deploy.this_site import here
 from litefs_django.health.rules import Problem
 from litefs_django.system.json_records import from_json
 
@@ -36,7 +36,7 @@ class _File:
 
 @dataclass(frozen=True, kw_only=True)
 class Config(_File):
-    """layout.DNS_CONFIG, which only root and the service can read."""
+    """here.DNS_CONFIG, which only root and the service can read."""
 
     provider: str
     options: Mapping[str, str] = field(repr=False)  # of dns-lexicon, like "auth_token"
@@ -73,7 +73,7 @@ class _Expiring(_File):
 
 @dataclass(frozen=True, kw_only=True)
 class Briefing(_Expiring):
-    """layout.DNS_BRIEFING, from the node to the service."""
+    """here.DNS_BRIEFING, from the node to the service."""
 
     may_change: bool
     views: Mapping[str, View]  # of the other machines, by name
@@ -81,7 +81,7 @@ class Briefing(_Expiring):
 
 @dataclass(frozen=True, kw_only=True)
 class State(_Expiring):
-    """layout.DNS_STATE, from the service to the node and the other machines."""
+    """here.DNS_STATE, from the service to the node and the other machines."""
 
     view: View
     addresses: Sequence[str] = ()  # of all machines
@@ -93,5 +93,5 @@ class State(_Expiring):
 
 def may_change() -> bool:
     """Return True if this machine may change the records now."""
-    briefing = Briefing.read_from(layout.DNS_BRIEFING)
+    briefing = Briefing.read_from(here.DNS_BRIEFING)
     return briefing is not None and briefing.may_change

@@ -13,6 +13,7 @@ from math import inf
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.authority import has_own_authority
 from litefs_django.deploy.records.plan import Verdict
+from litefs_django.deploy.this_site import here
 
 INTERVAL = 2.0  # seconds between two visits of an address
 DOWN_TIMEOUT = 15.0  # without a page, until an address is down
@@ -24,7 +25,7 @@ _CERTIFICATE_INTERVAL = 60.0
 _RECENT = DOWN_TIMEOUT / 2  # without a page from any address for this long, none is blamed
 # A machine that is cut off from the primary shows old pages, and saves nothing.
 _PATH = "/litefs/serving?lag=10s"
-_HOST = f"visit{layout.HOST_SUFFIX}"  # no domain, so the last block of templates/public.Caddyfile answers
+_HOST = f"visit.{layout.HOST_DOMAIN}"  # no domain, so templates/routes.Caddyfile answers
 _public_context = cache(ssl.create_default_context)
 
 
@@ -135,7 +136,7 @@ def _serves(domain: str, address: str) -> bool:
 def _connect(address: str, domain: str) -> ssl.SSLSocket:
     """Open a TLS connection. Raise OSError unless the address has a valid certificate for the domain."""
     try:
-        caddyfile = layout.PUBLIC_CADDYFILE.read_text("utf-8")
+        caddyfile = here.PUBLIC_SUMMARY.read_text("utf-8")
     except FileNotFoundError:
         caddyfile = ""
     context = _context_without_authority(address, domain) if has_own_authority(caddyfile) else _public_context()

@@ -1,17 +1,17 @@
 """litefs-site-dns.service, which runs on each machine with data, as a user of its own."""
 
-import logging
 import signal
 import time
 from collections.abc import Iterator, Mapping
 from functools import partial
 from itertools import chain
 
-from litefs_django.deploy import layout
+from litefs_django.deploy.journal import log_to_journal
 from litefs_django.deploy.records import plan, probes
 from litefs_django.deploy.records.files import Briefing, Config, State, View, may_change
 from litefs_django.deploy.records.plan import Verdict, Verdicts
 from litefs_django.deploy.records.upkeep import DomainKeeper
+from litefs_django.deploy.this_site import here
 from litefs_django.health.rules import Problem, Rule
 from litefs_django.system.threads import Loop, failing_loops
 
@@ -45,7 +45,7 @@ class Service:
             # The other machines must not go on using an old view. So if this loop hangs, the alarm ends the
             # process, and systemd restarts it.
             signal.alarm(_HANG_TIMEOUT)
-            self.judge().write_to(layout.DNS_STATE)
+            self.judge().write_to(here.DNS_STATE)
             time.sleep(_TICK)
 
     def keep_records(self) -> None:
@@ -57,7 +57,7 @@ class Service:
     def judge(self) -> State:
         """Update the verdicts, and return the state to publish."""
         view = self._prober.judge()
-        briefing = Briefing.read_from(layout.DNS_BRIEFING)
+        briefing = Briefing.read_from(here.DNS_BRIEFING)
         views = dict(briefing.views) if briefing else {}
         views[self._config.node] = view
         combined = {domain: self._update_verdicts(domain, views) for domain in self._config.zones}
@@ -116,10 +116,10 @@ class Service:
 
 
 def main() -> None:
-    logging.basicConfig(level=logging.INFO, format="dns | %(message)s")
-    config = Config.parse(layout.DNS_CONFIG.read_bytes())
+    log_to_journal("dns")
+    config = Config.parse(here.DNS_CONFIG.read_bytes())
     if config is None:
-        raise SystemExit(f"{layout.DNS_CONFIG} is damaged. Run litefs_deploy.")
+        raise SystemExit(f"{here.DNS_CONFIG} is damaged. Run litefs_deploy.")
     Service(config).run()
 
 

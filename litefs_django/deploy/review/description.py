@@ -10,6 +10,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+import psutil
 from django.conf import settings
 from django.core.cache.backends.db import BaseDatabaseCache
 from django.core.checks import run_checks
@@ -25,7 +26,7 @@ from litefs_django.conf.parse import parse_settings
 from litefs_django.conf.settings import AlertsConfig, LiteFSSettings
 from litefs_django.deploy import layout
 from litefs_django.deploy.common.configuration import parse_deploy_settings
-from litefs_django.deploy.common.site import SiteSettings
+from litefs_django.deploy.common.site import SiteSettings, has_alerts, needed_extras
 from litefs_django.deploy.common.storages import storage_directories
 from litefs_django.deploy.common.task_results import check_texts
 from litefs_django.deploy.errors import DeployError
@@ -135,8 +136,6 @@ def check_session_files(site: LoadedSite) -> Iterator[Finding]:
 def _site_settings(litefs: LiteFSSettings, copy: Path, not_uploads: Sequence[str]) -> SiteSettings:
     asgi = getattr(settings, "ASGI_APPLICATION", None)
     media = Path(os.path.abspath(settings.MEDIA_ROOT or "/"))
-    extras = {"backup": litefs.backup, "prometheus": litefs.metrics, "alerts": litefs.alerts and litefs.alerts.urls}
-    alerts = litefs.alerts
     static_url = settings.STATIC_URL or ""
     # Caddy serves only a plain path: not another server's URL, and not the whole site.
     is_plain_path = re.fullmatch(r"(/[\w.~-]+)+/", static_url, re.ASCII)
@@ -144,14 +143,15 @@ def _site_settings(litefs: LiteFSSettings, copy: Path, not_uploads: Sequence[str
         node_settings=as_text(litefs) | _alert_settings(litefs.alerts),
         run_path=str(litefs.run_path),
         stop_timeout=math.ceil(litefs.stop_timeout),
-        extras=[name for name, is_used in extras.items() if is_used],
+        extras=needed_extras(litefs),
         application=asgi or settings.WSGI_APPLICATION or "",
         is_asgi=bool(asgi),
         static_prefix=static_url if is_plain_path else "",
         readers=[node.name for node in litefs.cluster.data_nodes if not node.priority],
         has_database_cache=bool(find_caches(BaseDatabaseCache)),
-        has_alerts=bool(alerts and (alerts.mail_admins or alerts.urls or alerts.heartbeat_url)),
+        has_alerts=has_alerts(litefs),
         time_zone=settings.TIME_ZONE or "",
+        process_size=psutil.Process().memory_info().rss,
         shared={name: os.path.relpath(path, copy) for name, path in litefs.shared_directories},
         stores_uploads=app_checks.stores_uploads(),
         has_outside_uploads=app_checks.has_outside_uploads(),

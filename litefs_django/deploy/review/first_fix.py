@@ -43,6 +43,8 @@ def generate_settings(
     file = replace(file, text=draft.render(Fix()))
     deploy, loaded = file.load(checkout)
     fix = _find_fix(file, deploy, loaded, console, is_dry_run=is_dry_run)
+    if not draft.has_jobs:
+        fix = replace(fix, workers=(), schedule={})
     if fix.lines:
         file = replace(file, text=draft.render(fix))
         deploy, loaded = file.load(checkout)

@@ -10,7 +10,7 @@ from django.conf import global_settings
 from django.utils.version import get_version_tuple
 
 from litefs_django.conf.directories import has_only_data
-from litefs_django.deploy import layout, node_settings
+from litefs_django.deploy import node_settings
 from litefs_django.deploy.common.development_data import local_uploads
 from litefs_django.deploy.common.fix import Fix, adding
 from litefs_django.deploy.project.loading import LoadedSettings
@@ -23,7 +23,7 @@ _SHARE_MEDIA_ROOT = (
     f"from {node_settings.__name__} import share_directories",
     "share_directories(globals(), media_root=True)",
 )
-_WRITABLE = (layout.STATE, "/tmp", "/var/tmp", "/dev", "/proc")  # for the site's user on a new machine
+_WRITABLE = ("/tmp", "/var/tmp", "/dev", "/proc")  # for the site's user on a new machine, besides its home
 _NO_PATH = ("<", "cfg://", "ext://")  # an object, and the references of dictConfig()
 _OLDEST_HUEY = (3, 5, 5)
 
@@ -125,7 +125,7 @@ def _check_huey_file(project: Project) -> Iterator[Finding]:
     options = {**value, **(value.get("connection") or {})}
     path = project.path(options.get("filename") or options.get("path") or "huey.db")
     is_provided = project.keeps(path) and not project.shares(path)  # SQLite cannot write in a shared directory
-    if not options.get("immediate") and not is_provided and not path.is_relative_to(layout.STATE):
+    if not options.get("immediate") and not is_provided and not path.is_relative_to(project.deploy.layout.STATE):
         yield as_lost_queue(project, "E112", message)
 
 
@@ -141,7 +141,8 @@ def _check_log_files(project: Project, listed: Collection[str]) -> Iterator[Find
         if path.is_relative_to(project.root):
             is_writable = project.keeps(path)
         else:
-            is_writable = any(path.is_relative_to(str(place)) for place in (*_WRITABLE, Path.home()))
+            places = (*_WRITABLE, project.deploy.layout.STATE, Path.home())
+            is_writable = any(path.is_relative_to(str(place)) for place in places)
         if not is_writable:
             line = f"{place} = {json.dumps(f'{directory}/{path.name}', ensure_ascii=False)}"
             fix = Fix(settings=[line], directories=[] if project.keeps(project.path(directory)) else [directory])
@@ -182,7 +183,9 @@ def _as_lost_storage(project: Project, place: str, path: Path) -> Finding:
 
 def check_foreign(project: Project, storages: Mapping[str, str]) -> Iterator[Finding]:
     """Report the search indexes outside of the release, and each of the `storages`, which are there (E124)."""
-    mount = "Mount a disk there that all machines share and that the user litefs-site can write to. Or "
+    mount = (
+        f"Mount a disk there that all machines share and that the user {project.deploy.layout.USER} can write to. Or "
+    )
     move = 'set its location to a directory of the project, and list that in "SHARED_DIRECTORIES".'
     for place, name in storages.items():
         message = f"{place} stores uploads in {name}, which litefs_deploy does not create, share or back up."

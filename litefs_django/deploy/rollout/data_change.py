@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 
-from litefs_django.deploy import layout
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines.cluster import Cluster
@@ -62,7 +61,7 @@ def _pin(machine: Machine, primary: Machine, links: tuple[str, str, str]) -> Non
     if machine.is_witness:
         machine.change("pin")
     else:
-        machine.change("follow", *links, f"{primary.name}{layout.HOST_SUFFIX}:{layout.PROXY_PORT}")
+        machine.change("follow", *links, primary.layout.proxy_address(primary.name))
 
 
 def _cancel(cluster: Cluster, history: History) -> None:

@@ -18,6 +18,8 @@ def deploy(rollout: Rollout) -> None:
     upgrading.stop_left_behind(cluster, rollout.console, rollout.release)
 
     if not rollout.deployed:
+        if must_stop_all:  # an older version has begun this deploy
+            upgrading.stop_all(cluster, rollout.console, rollout.release)
         _start_new_cluster(rollout)
         # A new cluster restores the backup when it starts, so only now can the two cases be told apart.
         has_tables = rollout.has_tables()
@@ -40,8 +42,6 @@ def deploy(rollout: Rollout) -> None:
 
 def _start_new_cluster(rollout: Rollout) -> None:
     """Start the nodes of a site that has never served. Their servers wait for the switch."""
-    if upgrading.must_stop_all(rollout.cluster):  # an older version has begun this deploy
-        upgrading.stop_all(rollout.cluster, rollout.console, rollout.release)
     rollout.try_release()
     rollout.prepare_services()
     rollout.start_nodes()

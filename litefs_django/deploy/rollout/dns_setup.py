@@ -7,7 +7,6 @@ from importlib.util import find_spec
 from ipaddress import ip_address
 from pathlib import Path
 
-from litefs_django.deploy import layout
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, ProviderError, UnsuitableProvider
 from litefs_django.deploy.machines.cluster import Cluster
@@ -32,7 +31,7 @@ class DnsSetup:
     3. `install` runs before the switch, and changes no record of a new domain.
     4. `hand_over` runs after the switch, so visitors reach only machines that serve.
 
-    A command that ships no code calls only `update_machines`.
+    A command that ships no code calls only `update_machines`, or `check_token` and `send_token`.
     """
 
     def __init__(self, cluster: Cluster, console: Console, project: Path) -> None:
@@ -78,8 +77,25 @@ class DnsSetup:
         """Give the deployed service the site's present machines. It keeps its code."""
         if deployed := read_configs(self._cluster):
             self._set_machines(deployed[0], deployed)
-            program = _with_service(self._cluster)[0].ask("link_name", str(layout.DNS_PROGRAM))
-            self.install(release, program)
+            self._install_deployed(release)
+
+    def check_token(self) -> bool:
+        """Return True if the environment file has another token than the deployed service. Then call `send_token`."""
+        deployed = read_configs(self._cluster)
+        options = dns_options(self._cluster.deploy.environment_path(self._project))
+        if not deployed or not options or all(config.options == options for config in deployed):
+            return False
+        self._set_machines(replace(deployed[0], options=options), deployed)
+        self._with_new_token = list(deployed[0].zones)
+        return True
+
+    def send_token(self, release: Release) -> None:
+        self.prove()
+        self._install_deployed(release)
+
+    def _install_deployed(self, release: Release) -> None:
+        program = _with_service(self._cluster)[0].ask("link_name", str(self._cluster.layout.DNS_PROGRAM))
+        self.install(release, program)
 
     def _set_machines(self, config: Config, deployed: Sequence[Config]) -> None:
         """Complete the wanted configuration with the present addresses and the former ones."""
@@ -241,7 +257,7 @@ class DnsSetup:
 
     def _configure(self, config: Config) -> None:
         """Give each machine this configuration. A change gets a higher serial, so that the newest one can be found."""
-        unit = render(self._project, "litefs-site-dns.service", {})
+        unit = render(self._project, "litefs-site-dns.service", {"layout": self._cluster.layout.for_templates()})
         last = self._last
         if last is not None:
             # Each machine's copy has its own `node`, which is no change.
@@ -281,7 +297,8 @@ def _as_deploy_error(error: ProviderError, job: Job, place: str, env_file: str) 
 
 def read_configs(cluster: Cluster) -> list[Config]:
     """Return the machines' configurations, the newest first. A new token alone changes no generation."""
-    texts = cluster.each(lambda machine: machine.ask("content", str(layout.DNS_CONFIG)), _with_service(cluster))
+    path = str(cluster.layout.DNS_CONFIG)
+    texts = cluster.each(lambda machine: machine.ask("content", path), _with_service(cluster))
     configs = (Config.parse(text) for text in texts.values())
     return sorted(filter(None, configs), key=lambda config: -config.serial)
 

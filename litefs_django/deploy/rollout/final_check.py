@@ -10,6 +10,7 @@ from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.diagnosis import find_problems
 from litefs_django.deploy.machines.dns_status import wait_for_records
 from litefs_django.deploy.machines.machine import Machine, names
+from litefs_django.deploy.machines.neighbours import describe_lost_nodes
 from litefs_django.deploy.machines.verdict import describe_release, find_omissions, print_verdict
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.rollout import written_files
@@ -80,6 +81,8 @@ def _report(cluster: Cluster, console: Console, release: Release, report: health
     problems = [problem.with_fix for problem in found if problem.rule is not Rule.OVERLOADED]
     problems += [*report.problems, *workers]
     for warning in (*report.warnings, *report.wrong_records, *overload):
+        console.warn_once(warning)
+    for warning in describe_lost_nodes(cluster):
         console.warn_once(warning)
     console.note(f"https://{release.domain}/ runs {describe_release(cluster, release)} on {names(cluster.data_nodes)}.")
     exceptions = {"the overload": overload, "the DNS records": report.wrong_records}

@@ -5,10 +5,11 @@ from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
 
-from litefs_django.deploy import layout
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.machines import memory
 from litefs_django.deploy.machines.cluster import Cluster
+from litefs_django.deploy.machines.environment import Environment
 from litefs_django.deploy.machines.facts import Facts, Retired
 from litefs_django.deploy.machines.machine import Machine, names
 from litefs_django.deploy.machines.preflight import known_addresses
@@ -42,14 +43,15 @@ def enroll_machines(cluster: Cluster, variables: dict[str, str], removed: Collec
     leaving = {Retired(name, known[name], generation) for name in (*removed, *replaced) if name in known}
     retired = sorted(cluster.retired | leaving, key=Retired.as_word)
     retired_words = " ".join(entry.as_word() for entry in retired)
+    place = (" ".join(cluster.deploy.domains), str(cluster.layout.RELAY_PORT))
 
     def enroll(machine: Machine) -> None:
         own = addresses | {machine.name: "127.0.0.1"}
         # Until `abandon-lost` is complete, it looks for the lost machines.
         nodes = own if cluster.is_abandoning else cluster.deploy.machines
-        hosts = "\n".join(f"{own[name]} {name}{layout.HOST_SUFFIX}" for name in nodes)
+        hosts = "\n".join(f"{own[name]} {name}{cluster.layout.HOST_SUFFIX}" for name in nodes)
         data = as_shell({"NODE": machine.name, **variables}).encode()
-        machine.change("claim", " ".join(cluster.deploy.domains), hosts, retired_words, data=data)
+        machine.change("claim", *place, hosts, retired_words, data=data)
         machine.facts = replace(machine.facts, retired=retired)
 
     cluster.each(enroll)
@@ -102,8 +104,15 @@ def find_stored(cluster: Cluster, id: str) -> Machine:
     raise DeployError(f"No machine that answers has release {id}.")
 
 
+def try_environment(cluster: Cluster, release: Release, environment: Environment) -> None:
+    """Let the further steps of this command run the release with these variables. The running site keeps its own."""
+    cluster.each(lambda machine: machine.change("try_environment", release.id, data=environment.as_script()))
+
+
 def install(cluster: Cluster, console: Console, release: Release, archive: Path) -> None:
-    """Install the release on the machines that lack it."""
+    """Install the release on the machines that lack it, and give them the site's variables and its memory."""
+    cluster.share_environment()
+    cluster.each(lambda machine: memory.limit_sites(machine, release.memory.get(machine.name, 0)))
     missing = [machine for machine in cluster.machines if release.id not in machine.facts.releases]
     if missing:
         _install_litefs(cluster, console)
@@ -132,7 +141,7 @@ def _replace_old_caddies(console: Console, machines: list[Machine]) -> None:
     for machine in machines:
         if machine.facts.has_old_caddy:
             with console.step(f"Updating Caddy on {machine.name}"):
-                machine.change("install_caddy")
+                machine.change("exclusively", "install_caddy")
 
 
 def _install_release(machine: Machine, release: Release, archive: Path) -> None:

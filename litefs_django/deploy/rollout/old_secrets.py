@@ -1,4 +1,4 @@
-"""The secrets that return with an earlier release (DESIGN.md, "Going back")."""
+"""What an earlier release means for the site's secrets (DESIGN.md, "Secrets")."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -6,9 +6,9 @@ from pathlib import Path
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines.cluster import Cluster
-from litefs_django.deploy.machines.deployed_secrets import read_keys, read_variables
+from litefs_django.deploy.machines.deployed_secrets import read_keys
 from litefs_django.deploy.packing.environment_file import readable_variables
-from litefs_django.deploy.rollout.installing import find_stored
+from litefs_django.deploy.rollout.installing import find_stored, read_stored
 
 IN_THE_DATA = (
     "Passwords, sessions, tokens and permissions in the data return to that moment, too. Change or revoke again those "
@@ -18,72 +18,65 @@ IN_THE_DATA = (
 
 @dataclass(frozen=True)
 class OldSecrets:
-    """The differences between the secrets of the present release and of an earlier `release`."""
+    """An earlier `release` gets the site's present variables. But its code may need others, or have its own key."""
 
     release: str
-    returning: list[str]  # the names that get their earlier value again
-    lacking: list[str]  # the variables that the earlier release does not have
+    lacking: list[str]  # the variables that it was deployed with, and that were removed since
+    has_other_key: bool
 
     @classmethod
     def find(cls, cluster: Cluster, present: str, earlier: str) -> OldSecrets:
         """Compare two stored releases."""
         if present == earlier:
-            return cls(earlier, [], [])
-        # Without the present release, each earlier value may differ.
-        is_stored = any(present in machine.facts.releases for machine in cluster.machines)
-        new = read_variables(find_stored(cluster, present), present) if is_stored else {}
-        old = read_variables(find_stored(cluster, earlier), earlier)
-        returning = {name for name, value in old.items() if value and value != new.get(name)}
-        lacking = {name for name, value in new.items() if value and not old.get(name)}
-        # The key may also be the generated one, or come from the code or from a variable with any name.
+            return cls(earlier, [], has_other_key=False)
         new_keys = _accepted_keys(cluster, present)
         old_keys = _accepted_keys(cluster, earlier)
-        # The present release has the same key without this variable.
-        returning -= {name for name in returning if name not in new and old[name] in new_keys[:1]}
-        if not (new_keys and old_keys):
-            # The keys are unknown, so guess from the names.
-            returning |= {name for name in lacking if "SECRET" in name}
-        elif old_keys[0] != new_keys[0]:
-            returning.add("SECRET_KEY")
-        elif set(old_keys) - set(new_keys):
-            returning.add("SECRET_KEY_FALLBACKS")
-        # The earlier release has the same key without this variable.
-        lacking -= {name for name in lacking if new[name] in old_keys[:1]}
-        return cls(earlier, sorted(returning), sorted(lacking - returning))
+        has_other_key = bool(new_keys and old_keys) and (old_keys[0] != new_keys[0] or not {*old_keys} <= {*new_keys})
+        return cls(earlier, find_lacking(cluster, earlier), has_other_key)
 
     def describe(self) -> list[str]:
         lines = []
         if self.lacking:
-            lines.append(f"Release {self.release} runs without these variables: {', '.join(self.lacking)}.")
-        if self.returning:
+            lines.append(describe_lacking(self.release, self.lacking))
+        if self.has_other_key:
             lines.append(
-                f"Warning: release {self.release} brings back the earlier value of {', '.join(self.returning)}. A key "
-                "that has leaked is valid again, and one that its service has revoked fails. To use the newer values, "
-                "deploy working code with your environment file."
+                f"Warning: the settings of release {self.release} have another SECRET_KEY, or other fallbacks. A key "
+                "that has leaked is valid again. To keep the present keys, deploy working code with them."
             )
         return lines
 
     def confirm(self, console: Console, *, has_approval: bool) -> None:
-        """Name the changes. Raise DeployError if an earlier value would return without the owner's approval."""
+        """Name the changes. Raise DeployError if an earlier key would return without the owner's approval."""
         for line in self.describe():
             console.note(line)
-        if self.returning and not has_approval and not console.agrees("Use the earlier values again"):
-            raise DeployError(
-                f"Canceled. To go back with the earlier value of {', '.join(self.returning)}, add --replace-secrets."
-            )
+        if self.has_other_key and not has_approval and not console.agrees("Use the earlier key again"):
+            raise DeployError("Canceled. To go back with the earlier key, add --replace-secrets.")
+
+
+def find_lacking(cluster: Cluster, release: str) -> list[str]:
+    """Return the variables that a stored release was deployed with, and that the site no longer has."""
+    present = {"SECRET_KEY", *cluster.environment.of_release(release)}  # the machines have a generated key
+    return [name for name in read_stored(cluster, release).variables if name not in present]
+
+
+def describe_lacking(release: str, names: list[str]) -> str:
+    return (
+        f"Warning: release {release} was deployed with variables that the site no longer has: {', '.join(names)}. If "
+        "it needs them, add them to your environment file, and use `litefs_deploy send-secrets`."
+    )
 
 
 def _accepted_keys(cluster: Cluster, release: str) -> list[str]:
     """Return SECRET_KEY and its fallbacks; none if the release's settings do not load."""
     try:
-        return read_keys(find_stored(cluster, release), release)
+        return read_keys(find_stored(cluster, release).ask, release)
     except Unreachable:
         raise
     except DeployError:
         return []
 
 
-def describe_survivors(cluster: Cluster, release: str, environment_file: Path) -> str:
+def describe_survivors(cluster: Cluster, environment_file: Path) -> str:
     """Return a warning if the machines that remain after `abandon-lost` may have earlier secrets, or "".
 
     Only the owner's file can show that they have missed a deploy.
@@ -91,11 +84,11 @@ def describe_survivors(cluster: Cluster, release: str, environment_file: Path) -
     own = readable_variables(environment_file)
     if not own:
         return "If the remaining machines have missed a deploy, their earlier code and secrets return."
-    deployed = read_variables(find_stored(cluster, release), release)
+    deployed = cluster.environment.variables
     differing = sorted(name for name in {*own, *deployed} if own.get(name) != deployed.get(name))
     if not differing:
         return ""
     return (
         f"Warning: the remaining machines have other values than {environment_file.name} for {', '.join(differing)}. "
-        "If they have missed a deploy, their earlier secrets return until you deploy again."
+        "If they have missed a change, their earlier secrets return until you use `litefs_deploy send-secrets`."
     )

@@ -10,14 +10,13 @@ from typing import Any
 from litefs_django.conf.settings import DIRECTORIES_DATABASE
 from litefs_django.data.moments import format_moment
 from litefs_django.db.used_ids import MAY_BE_REUSED
-from litefs_django.deploy import layout
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.rollout.old_secrets import IN_THE_DATA
 
-_MARKER = "/etc/litefs-site/new-site"
+_MARKER = "new-site"  # a file in CONFIG
 _NOT_STARTED = "Nothing was migrated or served."
 _COST_OF_NEW_KEY = (
     "With another key, all users are logged out, signed links to uploads fail, also in stored text, and encrypted "
@@ -27,11 +26,11 @@ _COST_OF_NEW_KEY = (
 
 def mark_as_new_site(cluster: Cluster) -> None:
     """Record that the owner has named a new site, so that an interrupted deploy continues without arguments."""
-    cluster.each(lambda machine: machine.change("write", _MARKER, data=b"yes"))
+    cluster.each(lambda machine: machine.change("write", str(cluster.layout.CONFIG / _MARKER), data=b"yes"))
 
 
 def _is_new_site(cluster: Cluster) -> bool:
-    return any(cluster.each(lambda machine: machine.ask("content", _MARKER)).values())
+    return any(cluster.each(lambda machine: machine.ask("content", str(cluster.layout.CONFIG / _MARKER))).values())
 
 
 def has_copied_data(cluster: Cluster) -> bool:
@@ -43,9 +42,7 @@ def refuse_unless_new_site(cluster: Cluster, backup: str) -> None:
     """Stop the nodes and raise DeployError, unless the site is new. They try the restore again at their next start."""
     if _is_new_site(cluster):
         return
-    # A request to the socket would start the node again.
-    cluster.each(lambda machine: machine.change("systemctl", "stop", "litefs-site.socket"), cluster.data_nodes)
-    cluster.each(lambda machine: machine.change("systemctl", "disable", "--now", "litefs-site"))
+    cluster.each(lambda machine: machine.change("stop"))
     deploy = cluster.deploy
     arguments = [deploy.domains[0], *(deploy.machines[name] for name in deploy.data_nodes)]
     arguments += [f"--witness={deploy.machines[name]}" for name in deploy.witnesses]
@@ -59,7 +56,8 @@ def refuse_unless_new_site(cluster: Cluster, backup: str) -> None:
 
 def _restored_moments(cluster: Cluster) -> dict[str, float]:
     """Return the Unix time of each restored database's last transaction. Any node may have restored it."""
-    texts = cluster.each(lambda machine: machine.ask("content", str(layout.RESTORED_MOMENTS)), cluster.data_nodes)
+    path = str(cluster.layout.RESTORED_MOMENTS)
+    texts = cluster.each(lambda machine: machine.ask("content", path), cluster.data_nodes)
     moments: dict[str, float] = {}
     for text in texts.values():
         try:

@@ -1,12 +1,12 @@
 """Returns the machines to the last release that has served (DESIGN.md, "Migrations that stay", and "Going back")."""
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from litefs_django.deploy import layout
 from litefs_django.deploy.common.intent import DEPLOY, Intent
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, NotServing
@@ -18,7 +18,7 @@ from litefs_django.deploy.rollout.data_change import change_data
 from litefs_django.deploy.rollout.final_check import finish
 from litefs_django.deploy.rollout.history import History, is_any_pinned
 from litefs_django.deploy.rollout.moving_uploads import check_sharing
-from litefs_django.deploy.rollout.old_secrets import OldSecrets
+from litefs_django.deploy.rollout.old_secrets import OldSecrets, describe_lacking, find_lacking
 from litefs_django.deploy.rollout.rebuilding import record_key
 from litefs_django.deploy.rollout.starting import start_nodes
 from litefs_django.deploy.rollout.switching import Switch
@@ -133,6 +133,8 @@ def roll_back_failure(
     console.note(f"Release {failed.target} failed to serve requests. Rolling back to {failed.last_good}.")
     try:
         cluster.each(Machine.read_facts, may_die=True)
+        if lacking := find_lacking(cluster, failed.last_good):
+            console.note(describe_lacking(failed.last_good, lacking))
         cluster.read_status()
         history = History(cluster, has_failed=True)
         release = _go_back(cluster, console, directory, history, Links(failed.last_good, failed.earlier), deploy)
@@ -142,11 +144,10 @@ def roll_back_failure(
             f"{error}\nThe site was not rolled back, and may be unable to save anything. Correct the release, and "
             f"deploy again. {_EDITS_ARE_SKIPPED}\n{second}"
         )
-    try:  # only now, because the site may have been down
-        secrets = OldSecrets.find(cluster, failed.target, failed.last_good).describe()
-    except DeployError as second:
-        secrets = [f"Warning: any secrets that this deploy has changed have their earlier values again. {second}"]
-    return DeployError("\n".join([f"{error} All machines run release {release.id} again.", *secrets]))
+    lines = [f"{error} All machines run release {release.id} again."]
+    with suppress(DeployError):  # only now, because the site may have been down
+        lines += replace(OldSecrets.find(cluster, failed.target, failed.last_good), lacking=[]).describe()
+    return DeployError("\n".join(lines))
 
 
 def _go_back(
@@ -210,7 +211,7 @@ def _plan(history: History, links: Links, way: WayBack, primary: Machine) -> Int
         intent = replace(intent, copy=last.copy, copied_on=last.copied_on)
     if not way.names:
         return intent
-    copy = intent.copy or f"{layout.STATE}/before_rollback/{datetime.now(UTC):%Y-%m-%dT%H%M%S}"
+    copy = intent.copy or f"{primary.layout.STATE}/before_rollback/{datetime.now(UTC):%Y-%m-%dT%H%M%S}"
     return replace(intent, copy=copy, copied_on=list(dict.fromkeys([*intent.copied_on, primary.name])))
 
 

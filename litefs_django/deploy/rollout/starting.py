@@ -70,7 +70,7 @@ def start_nodes(
 
 def _as_error_with_log(machine: Machine, message: str) -> DeployError:
     try:
-        log = machine.ask("recent_log", "litefs-site", "20")
+        log = machine.ask("recent_log", "20")
     except DeployError as error:  # this must not hide the message
         kind = Unreachable if isinstance(error, Unreachable) else DeployError  # callers detect a lost connection
         return kind(f"Cannot read the log of {machine.name}: {error}\n\n{message}")
@@ -120,7 +120,7 @@ def _wait_for_restore(cluster: Cluster, console: Console) -> None:
 
     def poll_start(machine: Machine) -> bool:
         counts = restart_counts[machine]
-        counts.add(machine.ask("systemctl", "show", "--property=NRestarts", "--value", "litefs-site"))
+        counts.add(machine.ask("count_restarts"))
         state = await_server(machine, None, console, timeout=0)
         # "crashing" needs two restarts within one call, but a restore can take longer to fail.
         has_restarted_twice = len(counts) > 2
@@ -139,7 +139,7 @@ def await_server(machine: Machine, generation: int | None, console: Console, tim
     def look() -> str:
         state = machine.ask("await_server", str(generation or ""))
         if not state:
-            console.note(f"  {machine.name}: {machine.ask('recent_log', 'litefs-site', '1')}")
+            console.note(f"  {machine.name}: {machine.ask('recent_log', '1')}")
         return state
 
     return wait_for(look, timeout)

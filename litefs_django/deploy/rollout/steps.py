@@ -10,6 +10,7 @@ from litefs_django.deploy.common.site import Site
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, NotServing, Unreachable
 from litefs_django.deploy.machines.cluster import Cluster
+from litefs_django.deploy.machines.environment import Environment
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.rollout import installing, rebuilding, starting, trying, upgrading, written_files
@@ -45,6 +46,7 @@ class Rollout:
     origin: Origin
     archive: Path  # in a directory for temporary files
     site: Site
+    environment: Environment | None  # None if the site keeps its variables, or has them by now
     dns: DnsSetup
     data: LocalData | None  # to copy into a new cluster
     backup: str | None  # its URL, for messages
@@ -74,11 +76,14 @@ class Rollout:
     def install(self) -> None:
         if self.is_new_site and not self.deployed:
             rebuilding.mark_as_new_site(self.cluster)
+        if self.environment is not None:
+            installing.try_environment(self.cluster, self.release, self.environment)
         installing.install(self.cluster, self.console, self.release, self.archive)
         written_files.check_hidden(self.cluster, self.console, self.release, self.site.project)
 
     def try_release(self, *, moves_uploads: bool = False) -> Trial:
-        return trying.try_release(self.cluster, self.console, self._to_try(moves_uploads=moves_uploads))
+        release = self._to_try(moves_uploads=moves_uploads)
+        return trying.try_release(self.cluster, self.console, release, has_new_variables=self.environment is not None)
 
     def _to_try(self, *, moves_uploads: bool) -> Release:
         return without_page(self.release) if moves_uploads else self.release
@@ -86,8 +91,8 @@ class Rollout:
     def prepare_services(self) -> None:
         """Check the URLs for alerts, and install the DNS service."""
         machine = self.cluster.machines[0]
-        # With the same fingerprint, the URLs have not changed.
-        if "alerts" in self.site.extras and machine.facts.fingerprint != self.release.fingerprint:
+        may_have_new_urls = self.environment is not None or machine.facts.fingerprint != self.release.fingerprint
+        if "alerts" in self.site.extras and may_have_new_urls:
             for warning in machine.task(self.release.id, "check_alerts"):
                 self.console.note(f"Warning: {warning}")
         self.dns.install(self.release)
@@ -95,6 +100,8 @@ class Rollout:
     def start_nodes(self, *, is_upgrade: bool = False) -> None:
         """Start the stopped nodes, and wait for a primary."""
         self._store_intent()
+        self.cluster.share_environment(self.environment)
+        self.environment = None
         is_new = not self.deployed
         starting.start_nodes(self.cluster, self.console, self.release, is_new_cluster=is_new, is_upgrade=is_upgrade)
 
@@ -252,7 +259,7 @@ class Rollout:
     def rehearse_and_switch(self, running: list[Machine], trial: Trial, *, moves_uploads: bool) -> None:
         """Try the migrations on a copy, and switch. If the release does not serve, roll the `running` machines back."""
         cluster = self.cluster
-        switch = Switch(cluster, self.console, self.release, self._intent)
+        switch = Switch(cluster, self.console, self.release, self._intent, self.environment)
         migrations = None
         if switch.is_needed and trial.needs_rehearsal:
             tried = self._to_try(moves_uploads=moves_uploads)

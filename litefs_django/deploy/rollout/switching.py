@@ -10,6 +10,7 @@ from litefs_django.deploy.common.visit import Response, page_problem
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, NotServing, Unreachable
 from litefs_django.deploy.machines.cluster import Cluster
+from litefs_django.deploy.machines.environment import Environment
 from litefs_django.deploy.machines.failures import describe_failures
 from litefs_django.deploy.machines.health import is_caddy_running
 from litefs_django.deploy.machines.machine import Machine, names
@@ -44,7 +45,10 @@ def _status_of(machine: Machine, release: Release, path: str) -> Response:
 
 
 def needing_restart(machines: Sequence[Machine], release: Release) -> list[Machine]:
-    return [machine for machine in machines if machine.facts.fingerprint != release.fingerprint]
+    def is_changed(machine: Machine) -> bool:
+        return machine.facts.fingerprint != release.fingerprint or machine.facts.has_old_variables
+
+    return list(filter(is_changed, machines))
 
 
 def can_restart(cluster: Cluster, running: Sequence[Machine], machine: Machine) -> bool:
@@ -65,15 +69,24 @@ def _serves_everywhere(cluster: Cluster, release: Release) -> bool:
 class Switch:
     """Carries out an intent, and chooses its generation. `is_needed` is False if all nodes serve the release already.
 
-    Call `begin`, then one of `verify`, `one_by_one` and `together`, then `complete`.
+    Call `begin`, then one of `verify`, `one_by_one` and `together`, then `complete`. An `environment` replaces the
+    site's variables.
     """
 
-    def __init__(self, cluster: Cluster, console: Console, release: Release, intent: Intent) -> None:
+    def __init__(
+        self,
+        cluster: Cluster,
+        console: Console,
+        release: Release,
+        intent: Intent,
+        environment: Environment | None = None,
+    ) -> None:
         self._cluster = cluster
         self._console = console
         self.release = release
         self._running = cluster.running  # the primary last; `complete` adds those that it starts
-        self.is_needed = intent.changes_data or not _serves_everywhere(cluster, release)
+        self._environment = environment
+        self.is_needed = intent.changes_data or environment is not None or not _serves_everywhere(cluster, release)
         if not self.is_needed:
             generation = cluster.generation
         elif intent.changes_data:
@@ -84,8 +97,9 @@ class Switch:
         self._intent = replace(intent, generation=generation, origin=intent.origin or cluster.origin_of(release))
 
     def begin(self) -> None:
-        """Store the intent, and give each machine the release's configuration."""
+        """Store the intent, and give each machine the variables and the release's configuration."""
         self._cluster.store_intent(self._intent)
+        self._cluster.share_environment(self._environment)
         self._cluster.each(lambda machine: machine.change("configure", self.release.id))
 
     def verify(self) -> None:
@@ -143,6 +157,7 @@ class Switch:
             with self._console.step(f"Adding {machine.name} to the members"):
                 self._add_member(machine)
                 self._await_joining([machine])
+        cluster.drop_leaving_variables(self.release.id)
 
     def _start(self, machines: Sequence[Machine]) -> None:
         def start(machine: Machine) -> None:
@@ -249,5 +264,5 @@ class Switch:
     def _as_failure(self, machine: Machine, problem: str, *, may_have_exited: bool = False) -> NotServing:
         """Return the error with the reason why litefs_run has exited, or else with the log."""
         reason = describe_failures([machine]) if may_have_exited else ""
-        reason = reason or f"Log of {machine.name}:\n{machine.ask('recent_log', 'litefs-site', '80')}"
+        reason = reason or f"Log of {machine.name}:\n{machine.ask('recent_log', '80')}"
         return NotServing(f"{reason}\n\nRelease {self.release.id} {problem} on {machine.name}.")

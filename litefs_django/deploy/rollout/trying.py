@@ -12,7 +12,7 @@ from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines import health
 from litefs_django.deploy.machines.cluster import Cluster
-from litefs_django.deploy.machines.machine import RELEASES, Machine, names
+from litefs_django.deploy.machines.machine import Machine, names
 from litefs_django.deploy.machines.preflight import require_space
 from litefs_django.deploy.packing.release import Release
 from litefs_django.deploy.rollout.holding import describe_served
@@ -34,6 +34,8 @@ class _TrialResult:
     flaws: dict[str, str]  # of the page
     untried: Sequence[str] = ()  # sentences about what could not run in isolation
     unshared: tuple[dict[str, Any], ...] = ()
+    extras: Sequence[str] = ()  # that the settings need
+    has_alerts: bool | None = None
 
 
 class Trial(NamedTuple):
@@ -41,16 +43,40 @@ class Trial(NamedTuple):
     migrated: list[Machine]  # those that had all migrations, if the primary had them, too
 
 
-def try_release(cluster: Cluster, console: Console, release: Release) -> Trial:
+def try_release(cluster: Cluster, console: Console, release: Release, *, has_new_variables: bool = False) -> Trial:
     """Start the release on the machines where it does not serve yet. Raise DeployError if it fails."""
-    machines = [machine for machine in cluster.machines if _needs_trial(machine, release)]
+    machines = [machine for machine in cluster.machines if has_new_variables or _needs_trial(machine, release)]
     if not machines:
         return Trial(needs_rehearsal=False, migrated=[])
+    found = _try_on(cluster, console, release, machines)
+    if cluster.primary in found and found[cluster.primary].has_later_migrations:
+        check_not_older(cluster, console, release, cluster.primary.facts.current)
+    migrated = [machine for machine, result in found.items() if result.is_migrated]
+    if cluster.primary in migrated:
+        return Trial(needs_rehearsal=False, migrated=migrated)
+    # A primary that needed no trial serves the release already.
+    return Trial(needs_rehearsal=cluster.primary is None or cluster.primary in found, migrated=[])
+
+
+def try_variables(cluster: Cluster, console: Console, release: Release) -> str:
+    """Start the running release with new variables. Return why they need a deploy, or "". Raise DeployError."""
+    found = _try_on(cluster, console, release, cluster.machines)
+    result = found[cluster.wait_for_primary()]
+    if not result.is_migrated:
+        return "With these variables, the site has further migrations. Deploy to apply them."
+    if (list(result.extras), result.has_alerts) != (list(release.extras), release.has_alerts):
+        return "These variables turn the alerts, the backup or the metrics on or off. Deploy to do that."
+    return ""
+
+
+def _try_on(
+    cluster: Cluster, console: Console, release: Release, machines: list[Machine]
+) -> dict[Machine, _TrialResult]:
     can_forward = can_forward_page(cluster, release)
 
     def try_on(machine: Machine) -> _TrialResult:
         path = release.check_path if can_forward or machine is cluster.primary else ""
-        arguments = page_arguments(release) | {"path": path}
+        arguments = page_arguments(cluster, release) | {"path": path}
         # A first deploy visits the admin later, when the machines have their data.
         visits_admin = machine is cluster.primary and cluster.newest is not None
         return from_json(_TrialResult, machine.task(release.id, "trial", **arguments, visits_admin=visits_admin))
@@ -63,13 +89,7 @@ def try_release(cluster: Cluster, console: Console, release: Release) -> Trial:
         if cluster.primary in found:  # a replica may have received its page from the primary's release
             health.refuse_new_flaws(cluster, release, found[cluster.primary].flaws)
     _warn_after_trial(cluster, console, list(found.values()))
-    if cluster.primary in found and found[cluster.primary].has_later_migrations:
-        check_not_older(cluster, console, release, cluster.primary.facts.current)
-    migrated = [machine for machine, result in found.items() if result.is_migrated]
-    if cluster.primary in migrated:
-        return Trial(needs_rehearsal=False, migrated=migrated)
-    # A primary that needed no trial serves the release already.
-    return Trial(needs_rehearsal=cluster.primary is None or cluster.primary in found, migrated=[])
+    return found
 
 
 def _warn_after_trial(cluster: Cluster, console: Console, results: Sequence[_TrialResult]) -> None:
@@ -156,7 +176,7 @@ def rehearse(cluster: Cluster, console: Console, release: Release, *, keeps_serv
     primary = cluster.wait_for_primary()
     with console.step("Trying the migrations on a copy of the database"):
         try:
-            found = from_json(Rehearsal, primary.task(release.id, "rehearse", **page_arguments(release)))
+            found = from_json(Rehearsal, primary.task(release.id, "rehearse", **page_arguments(cluster, release)))
         except DeployError as error:
             raise DeployError(f"{error}\n\nThe rehearsal has failed. The database is unchanged.") from error
     report_rehearsal(cluster, console, release, found)
@@ -181,7 +201,7 @@ def rehearse_first(cluster: Cluster, console: Console, release: Release) -> None
     primary = cluster.wait_for_primary()
     with console.step("Trying the site on a copy of the database"):
         try:
-            untried = primary.task(release.id, "rehearse_first", **page_arguments(release))
+            untried = primary.task(release.id, "rehearse_first", **page_arguments(cluster, release))
         except Unreachable:
             raise
         except DeployError as error:
@@ -252,6 +272,6 @@ def _announce_lock(console: Console, found: Rehearsal) -> list[str]:
     ]
 
 
-def page_arguments(release: Release) -> dict[str, str]:
+def page_arguments(cluster: Cluster, release: Release) -> dict[str, str]:
     """Return the arguments of the tasks that start a server."""
-    return {"release": f"{RELEASES}/{release.id}", "domain": release.domain, "path": release.check_path}
+    return {"release": str(cluster.layout.RELEASES / release.id), "domain": release.domain, "path": release.check_path}

@@ -2,7 +2,6 @@
 
 from collections.abc import Sequence
 
-from litefs_django.deploy import layout
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines.cluster import Cluster
@@ -47,18 +46,19 @@ def stop_left_behind(cluster: Cluster, console: Console, release: Release) -> No
 
 def rehearse(cluster: Cluster, console: Console, primary: Machine, release: Release, *, has_backup: bool) -> None:
     """Try the migrations and the page while the old release serves. Only that release can open the mount."""
+    exported = cluster.layout.EXPORTED
     size = int(primary.ask("size_of_databases"))
     require_space(cluster, _COPIES * size, "The rehearsal needs", [primary])
     with console.step("Trying the release on a copy of the database"):
         try:
-            files = primary.task_on_copies(release.id, layout.EXPORTED, "database_files")
+            files = primary.task_on_copies(release.id, exported, "database_files")
             positions = cluster.positions(primary)
             existing = [name for name in files if name in positions and positions[name].txid]
             second = int(primary.ask("date", "+%s"))
             primary.change("export_databases", primary.facts.current, *existing)
-            has_uploads = release.shares_uploads and check_uploads(cluster, release, layout.EXPORTED)
-            page = page_arguments(without_page(release) if has_uploads else release)
-            found = primary.task_on_copies(release.id, layout.EXPORTED, "rehearse_exported", **page)
+            has_uploads = release.shares_uploads and check_uploads(cluster, release, exported)
+            page = page_arguments(cluster, without_page(release) if has_uploads else release)
+            found = primary.task_on_copies(release.id, exported, "rehearse_exported", **page)
         except DeployError as error:
             raise DeployError(f"{error}\n\nThe rehearsal has failed. No node was stopped.") from error
     rehearsal = from_json(Rehearsal, found)
@@ -67,9 +67,7 @@ def rehearse(cluster: Cluster, console: Console, primary: Machine, release: Rele
         console.confirm_loss("Apply these migrations, which delete data")
     if rehearsal.names or has_uploads:
         try:
-            name = primary.task_on_copies(
-                release.id, layout.EXPORTED, "keep_exported", second=second, databases=existing
-            )
+            name = primary.task_on_copies(release.id, exported, "keep_exported", second=second, databases=existing)
         except Unreachable:
             raise
         except DeployError as error:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from django.template.defaultfilters import pluralize
 
-from litefs_django.deploy import layout, read_only
+from litefs_django.deploy import read_only
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.packing.release import Release
@@ -15,13 +15,13 @@ _EXAMPLES = 3  # file names for each machine
 _MAX_DIRECTORIES = 200  # the advice covers no more
 
 
-def check_unlisted(console: Console, deployed: Release, release: Release) -> None:
+def check_unlisted(cluster: Cluster, console: Console, deployed: Release, release: Release) -> None:
     """Ask before the release hides the files of a directory that is no longer in DIRECTORIES."""
     listed = [*release.directories, *release.shared.values()]
     if hidden := [name for name in deployed.directories if not any(map(Path(name).is_relative_to, listed))]:
         console.insist(
             f'LITEFS_DEPLOY["DIRECTORIES"] no longer has {", ".join(hidden)}, so the site would lack the files there, '
-            f"and could not write new ones. The machines keep the files in {layout.DIRECTORIES}. "
+            f"and could not write new ones. The machines keep the files in {cluster.layout.DIRECTORIES}. "
             "To go on, deploy in a terminal, without --noinput.",
             "Deploy nevertheless",
         )
@@ -32,10 +32,10 @@ def check_hidden(cluster: Cluster, console: Console, release: Release, project: 
     old = [machine for machine in cluster.machines if machine.facts.is_too_old]
     answers = cluster.each(lambda machine: json.loads(machine.change_files("written_files", release.id)), old)
     if found := {machine.name: names for machine, names in answers.items() if names}:
-        console.insist("\n".join(_describe(found, project)), "Deploy without these files")
+        console.insist("\n".join(_describe(found, project, cluster.layout.STATE)), "Deploy without these files")
 
 
-def _describe(found: Mapping[str, Sequence[str]], project: Path) -> Iterator[str]:
+def _describe(found: Mapping[str, Sequence[str]], project: Path, state: Path) -> Iterator[str]:
     yield "The site has written files outside of the listed directories:"
     for machine, names in found.items():
         examples = ", ".join(map(repr, names[:_EXAMPLES]))
@@ -49,7 +49,7 @@ def _describe(found: Mapping[str, Sequence[str]], project: Path) -> Iterator[str
         yield f"  {advice}"
     yield (
         "A deploy moves the files into a directory that you list. The others stay in their release, and then in "
-        f"{layout.STATE}/rescued. To go on without them, deploy in a terminal, without --noinput."
+        f"{state}/rescued. To go on without them, deploy in a terminal, without --noinput."
     )
 
 

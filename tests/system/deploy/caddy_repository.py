@@ -11,10 +11,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from tests.support.caddy import CADDY_VERSION, MACHINE_SCRIPT, caddy_program
+from litefs_django.deploy.machines.machine import SCRIPT
+from tests.support.caddy import CADDY_VERSION, caddy_program
 from tests.support.machine import built_once, wait_until
 
-_URL = urlsplit(re.findall(r"^CADDY_REPOSITORY=(.*)", MACHINE_SCRIPT.read_text(), re.MULTILINE)[0])
+_URL = urlsplit(re.findall(r"^CADDY_REPOSITORY=(.*)", SCRIPT, re.MULTILINE)[0])
 HOST = _URL.netloc
 
 _KEYS = f"""

@@ -21,9 +21,7 @@ from tests.system.deploy.machines import (
 )
 from tests.system.deploy.project import DOMAIN, Project, start_pebble, start_receiver
 
-LOG = (
-    "journalctl -u 'litefs-site*' -u caddy -o short-precise | grep -v 'health\\|readiness' | tail -n 200 | cut -c 8-330"
-)
+LOG = "journalctl -u 'litefs-*' -u caddy -o short-precise | grep -v 'health\\|readiness' | tail -n 200 | cut -c 8-330"
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -25,7 +25,7 @@ from tests.support.caddy import CADDY_VERSION
 from tests.support.machine import ROOT, CleanedUp, built_once, wait_until
 from tests.system.deploy import caddy_repository
 from tests.system.deploy.cache import built_today
-from tests.system.deploy.memory import SMALL_BUFFERS, Memory, separate_cgroups, show_limit
+from tests.system.deploy.memory import SMALL_BUFFERS, Memory, limited_by_version_1, separate_cgroups, show_limit
 
 COMPUTER = "10.0.0.100"
 CADDY_REPOSITORY = "10.0.0.199"
@@ -283,9 +283,29 @@ class Machines(CleanedUp):
         self._stack.callback(process.wait)
         self._stack.callback(process.kill)
 
+    def _name(self, number: int) -> str:
+        return f"litefs-test-{self.computer}-{number}"
+
+    @contextmanager
+    def enforcing_slices(self) -> Iterator[None]:
+        """Apply the limits of the sites' slices to the processes that they have now, and to their children.
+
+        If this computer has cgroups of version 1, the systemd of a machine records the limits, but cannot apply them.
+        """
+        with ExitStack() as stack:
+            for number in self.running if separate_cgroups("") else ():
+                for unit in (_cgroup_roots()[0] / self._name(number)).glob("**/litefs.slice/litefs-*.slice"):
+                    show = f"systemctl show --value {unit.name} --property="
+                    limit, weight = (int(self.run(number, show + name)) for name in ("MemoryMax", "CPUWeight"))
+                    processes = [int(pid) for path in unit.rglob("cgroup.procs") for pid in path.read_text().split()]
+                    name = f"{self._name(number)}-{unit.stem}"
+                    parent = self.memory[number].cgroup
+                    stack.enter_context(limited_by_version_1(name, processes, parent, limit, weight))
+            yield
+
     def _turn_on(self, number: int) -> None:
         disk = self.directory / f"machine{number}"
-        name = f"litefs-test-{self.computer}-{number}"
+        name = self._name(number)
         system = (number > 1 and self.later_system) or self._system or image()
         if not disk.exists():
             self._install(number, disk, system)
@@ -345,7 +365,7 @@ class Machines(CleanedUp):
             etc / "uv",
             etc / "apt/apt.conf.d",
             etc / "systemd/system/litefs-updates.timer.d",
-            etc / "systemd/system/litefs-site.service.d",
+            etc / "systemd/system/litefs-.service.d",
             disk / "work",
             disk / "root",
             disk / "docker",
@@ -364,7 +384,7 @@ class Machines(CleanedUp):
             "systemd/system/litefs-updates.timer.d/off.conf": "[Unit]\nConditionPathExists=/run/allow-updates\n",
             "sudoers.d/admin": "admin ALL=(ALL) NOPASSWD: ALL\n",
             # LimitNICE has no effect on a host without CAP_SYS_RESOURCE, and a busy primary would lose its lease.
-            "systemd/system/litefs-site.service.d/nice.conf": "[Service]\nAmbientCapabilities=CAP_SYS_NICE\n",
+            "systemd/system/litefs-.service.d/nice.conf": "[Service]\nAmbientCapabilities=CAP_SYS_NICE\n",
             "ssh/authorized_keys": key,
             "ssh/sshd_config.d/keys.conf": "AuthorizedKeysFile /etc/ssh/authorized_keys\n",
         }
@@ -372,7 +392,7 @@ class Machines(CleanedUp):
             (etc / name).write_text(text)
         caddy_repository.trust(disk / "changes")
         if number not in self.with_all_workers:
-            workers = etc / "systemd/system/litefs-site.service.d/workers.conf"
+            workers = etc / "systemd/system/litefs-.service.d/workers.conf"
             workers.write_text("[Service]\nEnvironment=WEB_CONCURRENCY=1\n")
         run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", etc / "ssh" / "ssh_host_ed25519_key")
         with (self.directory / "known_hosts").open("a") as known:

@@ -6,6 +6,8 @@ does not cover the buffers of TCP.
 
 import re
 import threading
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from tests.support.machine import CleanedUp
@@ -24,6 +26,33 @@ def separate_cgroups(name: str) -> list[Path]:
     return [_VERSION_1 / own[1] / name] if own else []
 
 
+@contextmanager
+def limited_by_version_1(name: str, processes: Sequence[int], parent: Path, limit: int, weight: int) -> Iterator[None]:
+    """Give the processes one share of the processors, and a limit for their memory below the cgroup `parent`."""
+    memory, processors = parent / name, Path("/sys/fs/cgroup/cpu", name)
+    used = 0  # stays with the parent
+    with ExitStack() as stack:
+        for cgroup in (memory, processors):
+            cgroup.mkdir()
+            stack.callback(_dissolve, cgroup)
+        for pid in processes:
+            with suppress(ProcessLookupError, FileNotFoundError, IndexError):  # it has ended
+                used += 1024 * int(re.findall(r"RssAnon:\s+(\d+)", Path(f"/proc/{pid}/status").read_text())[0])
+                for cgroup in (memory, processors):
+                    (cgroup / "cgroup.procs").write_text(str(pid))
+        (memory / "memory.limit_in_bytes").write_text(str(limit - used))
+        (processors / "cpu.shares").write_text(str(1024 * weight // 100))
+        yield
+
+
+def _dissolve(cgroup: Path) -> None:
+    while processes := (cgroup / "cgroup.procs").read_text().split():
+        for pid in processes:
+            with suppress(ProcessLookupError):
+                (cgroup.parent / "cgroup.procs").write_text(pid)
+    cgroup.rmdir()
+
+
 def show_limit(limit: int) -> str:
     """Return the script that corrects a machine's /proc/meminfo, which shows the memory of this computer."""
     replace = f"s/^(Mem\\w+: +)[0-9]+/\\1{limit // 1024}/"
@@ -39,7 +68,7 @@ class Memory(CleanedUp):
 
     def __init__(self, cgroup: Path, limit: int) -> None:
         self.peak = 0
-        self._cgroup = cgroup
+        self.cgroup = cgroup
         self._limit = limit
         self._is_version_1 = cgroup.is_relative_to(_VERSION_1)
         self._has_ended = threading.Event()
@@ -48,8 +77,8 @@ class Memory(CleanedUp):
     def start(self) -> None:
         limit, swap = ("limit_in_bytes", "swappiness") if self._is_version_1 else ("max", "swap.max")
         self._thread.start()
-        (self._cgroup / f"memory.{limit}").write_text(str(self._limit))
-        (self._cgroup / f"memory.{swap}").write_text("0")
+        (self.cgroup / f"memory.{limit}").write_text(str(self._limit))
+        (self.cgroup / f"memory.{swap}").write_text("0")
 
     def clean_up(self) -> None:
         self._has_ended.set()
@@ -65,5 +94,5 @@ class Memory(CleanedUp):
             self.peak = max(self.peak, sum(values[name] for name in names))
 
     def _read(self, file: str) -> dict[str, int]:
-        lines = (self._cgroup / f"memory.{file}").read_text().splitlines()
+        lines = (self.cgroup / f"memory.{file}").read_text().splitlines()
         return {name: int(value) for name, value in map(str.split, lines)}

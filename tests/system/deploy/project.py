@@ -154,8 +154,9 @@ def received(machines: Machines, path: str) -> str:
 
 
 class Project:
-    def __init__(self, machines: Machines, name: str = "mysite") -> None:
+    def __init__(self, machines: Machines, name: str = "mysite", domain: str = DOMAIN) -> None:
         self.machines = machines
+        self.domain = domain
         self.path = machines.directory / name
         self.release = 1
         self.python = sys.executable  # runs manage.py
@@ -281,10 +282,12 @@ def _trusting(authority: Path) -> ssl.SSLContext:
     return ssl.create_default_context(cafile=authority)
 
 
-def request(machines: Machines, number: int, path: str = "/", text: str | None = None) -> tuple[int, str]:
+def request(
+    machines: Machines, number: int, path: str = "/", text: str | None = None, *, domain: str = DOMAIN
+) -> tuple[int, str]:
     """Send a request to a machine with HTTPS, a POST if there is a text. Return the status, 0 after an error."""
     if number == BY_NAME:
-        found = run(*machines.enter(machines.computer), "getent", "ahostsv4", DOMAIN)
+        found = run(*machines.enter(machines.computer), "getent", "ahostsv4", domain)
         number = int(random.choice(re.findall(r"10\.0\.0\.(\d+)", found)))
     with (
         Path(f"/proc/{machines.computer}/ns/net").open("rb") as computer,
@@ -296,8 +299,8 @@ def request(machines: Machines, number: int, path: str = "/", text: str | None =
         finally:
             enter_namespace(own)
     context = _trusting(machines.directory / "root.pem")
-    with closing(HTTPConnection(DOMAIN)) as connection:
-        connection.sock = context.wrap_socket(plain, server_hostname=DOMAIN)
+    with closing(HTTPConnection(domain)) as connection:
+        connection.sock = context.wrap_socket(plain, server_hostname=domain)
         try:
             connection.sock.settimeout(10)
             connection.sock.connect((address(number), 443))
@@ -327,7 +330,7 @@ class Visits:
 
 
 @contextmanager
-def visitors(machines: Machines, *numbers: int) -> Iterator[Visits]:
+def visitors(machines: Machines, *numbers: int, domain: str = DOMAIN) -> Iterator[Visits]:
     """Write and read through each of these machines, all the while. At the end, check that no write is lost."""
     visits = Visits()
     stop = threading.Event()
@@ -340,7 +343,7 @@ def visitors(machines: Machines, *numbers: int) -> Iterator[Visits]:
                 continue
             text = f"{number}-{time.monotonic_ns()}" if writes else None
             began = time.monotonic()
-            status, body = request(machines, number, text=text)
+            status, body = request(machines, number, text=text, domain=domain)
             if writes:
                 visits.longest_write = max(visits.longest_write, time.monotonic() - (first_try or began))
                 first_try = None if status == 200 else first_try or began
@@ -367,6 +370,8 @@ def visitors(machines: Machines, *numbers: int) -> Iterator[Visits]:
         f"{len(visits.saved)} writes, {len(visits.failures)} failed requests, "
         f"the longest read took {visits.longest_read:.1f} s, the longest write {visits.longest_write:.1f} s\n"
     )
-    wait_until(
-        lambda: set(visits.saved) <= set(json.loads(request(machines, numbers[0], "/texts/")[1])), "no write is lost"
-    )
+
+    def stored() -> set[str]:
+        return set(json.loads(request(machines, numbers[0], "/texts/", domain=domain)[1]))
+
+    wait_until(lambda: set(visits.saved) <= stored(), "no write is lost")

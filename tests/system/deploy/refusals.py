@@ -37,7 +37,7 @@ def refuse_mistakes(project: Project, machines: Machines) -> None:
     machines.run(1, "systemctl stop other.socket other.service")  # the check of the port has started it
 
     machines.run(1, "mkdir /etc/litefs-site; cd /etc/litefs-site; echo NODE=web1 > secrets; echo shop.test > domains")
-    assert "belongs to the cluster of shop.test" in refusal()
+    assert "The litefs_django of shop.test is too old to share web1" in refusal()
     machines.run(1, "rm -r /etc/litefs-site")
 
     chain = "add chain inet t c { type filter hook input priority 0; tcp dport { 443, 20204 } reject; }"

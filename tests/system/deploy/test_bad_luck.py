@@ -210,7 +210,7 @@ def miss_a_deploy(project: Project, machines: Machines) -> None:
     assert f"`litefs_deploy restart web{lost}`" in output
     wait_until(lambda: request(machines, lost)[0] == 200, "it answers")
     assert releases(machines, lost) == {release}
-    assert "Starting gunicorn" not in machines.run(lost, "journalctl --sync; journalctl --boot --unit=litefs-site")
+    assert ": starting" not in machines.run(lost, "journalctl --sync; journalctl --boot --unit=litefs-site")
 
     project.deploy_healthy("restart", f"web{lost}")
     wait_until_it_serves(machines, lost)

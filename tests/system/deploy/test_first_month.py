@@ -1,4 +1,7 @@
-"""Three machines get a site, a migration and a rollback. One loses power and is replaced. The data is restored."""
+"""Three machines get a site, a migration and a rollback. One loses power and is replaced. The data is restored.
+
+Then a second site joins them (two_sites.py).
+"""
 
 import json
 import re
@@ -7,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 from tests.support.machine import wait_until
+from tests.system.deploy import two_sites
 from tests.system.deploy.crowd import Crowd
 from tests.system.deploy.guestbook import (
     ALL,
@@ -73,6 +77,7 @@ def test_first_month(project: Project) -> None:
         restore_a_moment,
         restore_a_file,
         download,
+        *two_sites.STEPS,
     )
 
 
@@ -84,7 +89,7 @@ def deploy_first(project: Project, machines: Machines) -> None:
     project.append(URLS, BROKEN_EXPORT + UPLOAD_VIEW + DISK_VIEWS)
     project.append(".gitignore", "data/")
     project.write("data/assets/first", "local")
-    project.write_first_settings(*FIRST, "--backup=file:///shared")
+    project.write_first_settings(*FIRST, two_sites.backup_option(machines, "site"))
     project.append(SETTINGS, 'LITEFS_DEPLOY["SHARED_DIRECTORIES"] = ["data/assets", "STATIC_ROOT/charts"]')
     output = project.deploy_healthy(*FIRST, answers="y\n")
     assert "not tried" not in output
@@ -187,6 +192,7 @@ def interrupt_a_rollback(project: Project, machines: Machines) -> None:
         assert releases(machines) == {1}
         wait_for_problems(machines, first, "unfinished")
         assert "unapply" not in project.deploy_healthy("rollback")
+    project.replace("guestbook/migrations/0002_stars.py", WAITING_OPERATION, "")  # a later deploy applies it again
 
 
 def wait_for_content(machines: Machines, url: str, text: str) -> None:
@@ -261,7 +267,7 @@ def replace_a_machine(project: Project, machines: Machines) -> None:
     project.replace(SETTINGS, address(old), address(4))
     project.append(SETTINGS, 'LITEFS_DEPLOY["WORKERS"] = ["sleep 1d"]')
     project.next_release()
-    project.write(".env.production", "API_KEY=not-deployed\n")
+    project.replace(".env.production", SECRET, "not-deployed")
     assert "Turn the old machine off first" in project.deploy("replace", f"web{old}", code=1)
 
     machines.cut_power(old)

@@ -86,7 +86,12 @@ def get_the_data(project: Project, machines: Machines) -> None:
 
 def read_the_log(project: Project, machines: Machines) -> None:
     def lines(*options: str) -> list[str]:
-        return re.findall(r"(?m)^\S+ \S+ web\d .*", project.deploy("logs", *options))
+        return re.findall(r"(?m)^\S+ \S+ web\d .*", project.deploy("logs", "--verbosity=2", *options))
+
+    request(machines, 2, "/texts/?token=hunter2")
+    plain = project.deploy("logs", "web2", "--since=1d")
+    assert re.search(r" web2 request \| GET /texts/\?\.\.\. 200 \d+ ms from 10\.0\.0\.100\n", plain)
+    assert "server | release" not in plain
 
     assert {line.split()[2] for line in lines("--since=1d")} == {"web1", "web2", "web3"}
     whole = lines("web2", "--since=1d")

@@ -15,6 +15,7 @@ from tests.system.deploy.guestbook import (
     APPROVAL,
     UPLOAD_VIEW,
     as_site,
+    page,
     passed_second,
     primary,
     releases,
@@ -25,6 +26,7 @@ from tests.system.deploy.guestbook import (
 from tests.system.deploy.machines import Machines, image_with_packages
 from tests.system.deploy.project import DOMAIN, SETTINGS, URLS, Project, count_certificates, request, visitors
 from tests.system.deploy.story import tell
+from tests.system.deploy.two_sites import add_the_shop, backup_option, destinations
 
 CADDY = "/var/lib/caddy/.local/share/caddy"
 EMPTY_CERTIFICATES = f"truncate -s 0 {CADDY}/certificates/*/*/*"  # as after a power cut
@@ -43,18 +45,25 @@ def test_upgrade_from_the_last_release(project: Project) -> None:
 
 
 @pytest.mark.exhaustive
+def test_a_second_site_beside_one_of_the_last_release(project: Project) -> None:
+    tell(project, deploy_the_last_release_with_a_secret, refuse_a_second_site, upgrade_without_the_file, add_the_shop)
+
+
+@pytest.mark.exhaustive
 def test_upgrade_of_three_machines_with_uploads_in_the_database(project: Project) -> None:
     tell(project, deploy_an_older_release, refuse_to_upgrade, interrupt_the_upgrade_and_restore)
 
 
-def deploy_release(project: Project, release: str, *numbers: int, uploads: str = "") -> None:
+def deploy_release(
+    project: Project, release: str, *numbers: int, uploads: str = "", backup: str = "--backup=file:///shared"
+) -> None:
     """The project keeps that version until its `variables` are reset."""
     project.machines.set_hosts({DOMAIN: numbers})
     project.machines.preinstall()
     project.machines.boot(*numbers)
     project.append(URLS, UPLOAD_VIEW)
     project.variables = {"PYTHONPATH": str(unpack(release, project.machines.directory / "released"))}
-    first = (DOMAIN, *(f"root@10.0.0.{number}" for number in numbers), "--backup=file:///shared")
+    first = (DOMAIN, *(f"root@10.0.0.{number}" for number in numbers), backup)
     if uploads:
         project.write_first_settings(*first)
         project.replace(SETTINGS, ', uploads="directory"', uploads)
@@ -125,6 +134,38 @@ def upgrade_and_restore(project: Project, machines: Machines) -> None:
 def lose_the_certificates(project: Project, machines: Machines) -> None:
     machines.run(1, f"{EMPTY_CERTIFICATES}; systemctl restart caddy")
     wait_until(lambda: request(machines, 1)[0] == 200, "it serves")
+
+
+def deploy_the_last_release_with_a_secret(project: Project, machines: Machines) -> None:
+    project.write(".env.production", "API_KEY=old\n")
+    project.write("guestbook/static/first.css", "first")
+    deploy_release(project, RELEASES[-1], *ALL, backup=backup_option(machines, "site"))
+
+
+def refuse_a_second_site(project: Project, machines: Machines) -> None:
+    machines.set_hosts({DOMAIN: ALL, "blog.test": ALL})
+    blog = Project(machines, "blog")
+    blog.create()
+    output = blog.deploy("blog.test", *destinations(machines), "--noinput", code=1)
+    assert f"The litefs_django of {DOMAIN} is too old to share web1" in output
+
+
+def upgrade_without_the_file(project: Project, machines: Machines) -> None:
+    """The machines keep their variables, which move out of the release."""
+    urls = {"first": upload(machines, "first")}
+    old, project.variables = project.variables, {}
+    (project.path / ".env.production").unlink()
+    with visitors(machines, *ALL):
+        project.deploy_healthy("--noinput")
+    check_urls(machines, urls, *ALL)
+    assert [page(machines, number)["secret"] for number in ALL] == ["old"] * 3
+
+    # A teammate's earlier version would replace the Caddyfile of all sites.
+    project.variables = old
+    before = machines.run(1, "cat /etc/caddy/Caddyfile")
+    project.deploy("--noinput", code=1)
+    assert machines.run(1, "cat /etc/caddy/Caddyfile") == before
+    project.variables = {}
 
 
 def deploy_an_older_release(project: Project, machines: Machines) -> None:

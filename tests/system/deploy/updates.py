@@ -103,4 +103,4 @@ def update_caddy(machines: Machines) -> None:
     assert f"Caddy {UNFIT} does not load /etc/caddy/Caddyfile" in machines.ssh(1, UPDATE).stdout
     assert machines.run(1, INSTALLED_CADDY) == LATER
     assert request(machines, 1)[0] == 200
-    machines.run(1, "test -e /etc/litefs-site/update_failed")
+    machines.run(1, "test -e /etc/litefs-machine/update_failed")

@@ -10,16 +10,18 @@ from contextlib import closing, contextmanager, suppress
 from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from litefs_django.cluster.peers.certificates import issue_for_https
-from litefs_django.deploy import layout
 from litefs_django.deploy.common.visit import PROXY_FIX
+from litefs_django.deploy.layout import SiteLayout
 from litefs_django.deploy.packing.rendering import render
 from tests.support.caddy import caddy_program
 from tests.support.local_server import LocalServer
 from tests.support.machine import free_ports, wait_until
+from tests.unit.deploy.disk import write
 
 Get = Callable[..., tuple[int, str, str]]
 
@@ -60,51 +62,68 @@ class Server(BaseHTTPRequestHandler):
         self.wfile.write("|".join(self.headers.get(name, "") for name in names).encode())
 
 
+def render_caddyfiles(project: Path, values: dict[str, object], suffix: str = "") -> dict[str, str]:
+    """Return the files of /etc/caddy by their names, as `place_caddyfiles` in caddy.sh installs them."""
+    templates = {
+        f"{name}{suffix}.Caddyfile": f"{name}.Caddyfile" for name in ("options", "proxies", "routes", "public")
+    }
+    templates |= {"Caddyfile": "shared.Caddyfile", f"nodes{suffix}.Caddyfile": "Caddyfile"}
+    return {name: render(project, template, values) for name, template in templates.items()}
+
+
 def write_files(directory: Path, server: str, *, has_peers: bool, shared_static: Sequence[str] = ()) -> list[int]:
     """Return the ports for visitors, with and without TLS, and those for nodes, of this machine and of its peer."""
-    public, plain, own, other = ports = free_ports(4)
-    identity = issue_for_https("web1", ("secret",), "localhost", "site.test", "old.test")
-    files = {name: name for name in IS_IMMUTABLE} | {
-        "litefs-node.pem": identity.key_and_certificate,
-        "litefs-authority.pem": identity.authorities,
+    *ports, other = all_ports = free_ports(4)
+    write(directory, {name: name for name in IS_IMMUTABLE})
+    deploy = {"domains": ["site.test", "old.test"], "redirects": {"old.test": "site.test"}}
+    deploy |= {"private_proxies": [PROXY], "trusted_proxies": [PROXY, "2001:db8::/64"]}
+    peers = [f"localhost:{other}"] if has_peers else []
+    write_site(directory, SiteLayout(), server, ports, deploy=deploy, peers=peers, shared_static=shared_static)
+    return all_ports
+
+
+def write_site(directory: Path, site: SiteLayout, server: str, ports: Sequence[int], **values: Any) -> None:
+    """Write the files of one site, and the shared one. `values` are for the templates."""
+    public, plain, own = ports
+    domains = values["deploy"]["domains"]
+    identity = issue_for_https("web1", ("secret" + site.SUFFIX,), "localhost", *domains)
+    files = {
+        site.NODE_CERTIFICATE.name: identity.key_and_certificate,
+        site.AUTHORITY.name: identity.authorities,
         "litefs_deploy/public.Caddyfile": '{% extends "public.Caddyfile" %}'
-        "{% block tls %}tls /etc/caddy/litefs-node.pem /etc/caddy/litefs-node.pem{% endblock %}",
+        "{% block tls %}tls {{ layout.NODE_CERTIFICATE }} {{ layout.NODE_CERTIFICATE }}{% endblock %}",
     }
-    for name, text in files.items():
-        (directory / name).parent.mkdir(parents=True, exist_ok=True)
-        (directory / name).write_text(text)
-    values = {
+    write(directory, files)
+    layout = site.for_templates() | {"PROXY_PORT": own, "PUBLIC_PORT": public, "PUBLISHED": directory}
+    layout |= {
+        "PAUSED": directory / "p",
+        "HOLD_VISITORS": directory / "leaving",
+        "READY_SECONDS": directory / "seconds",
+    }
+    values |= {
         "site": {"static_prefix": "/static/", "extras": ["prometheus"]},
-        "deploy": {"domains": ["site.test", "old.test"], "redirects": {"old.test": "site.test"}}
-        | {"private_proxies": [PROXY], "trusted_proxies": [PROXY, "2001:db8::/64"]},
-        "layout": vars(layout)
-        | {"PROXY_PORT": own, "PUBLIC_PORT": public, "HOST_SUFFIX": "", "PAUSED": directory / "p"}
-        | {"HOLD_VISITORS": directory / "leaving", "READY_SECONDS": directory / "seconds"},
+        "layout": layout,
         "proxy_fix": PROXY_FIX,
         "node": "localhost",
-        "peers": [f"localhost:{other}"] if has_peers else [],
-        "shared_static": shared_static,
         "static_releases": ("current", "next", "previous"),
     }
     replacements = {
         "admin unix//var/lib/caddy/admin.socket": "admin off\ndefault_bind 127.0.0.1",
         "disable_redirects": "off",
         "health_checker.active": "nothing",  # the log shows when Caddy has checked the nodes
-        "https://site.test ": f"https://site.test:{public} ",
-        "https://old.test ": f"https://old.test:{public} ",
+        **{f"https://{domain} ": f"https://{domain}:{public} " for domain in domains},
+        f"localhost{site.HOST_SUFFIX}": "localhost",
         "servers :80 ": f"servers :{plain} ",
         "servers :": "servers 127.0.0.1:",
         "http://:80": f"http://:{plain}",
-        "unix//run/litefs-site.socket": server,
+        f"unix/{site.SOCKET}": server,
         "/etc/caddy": str(directory),
-        "/srv/litefs-site": str(directory),
+        "/var/log/caddy": str(directory),
     }
-    for name in ("Caddyfile", "public.Caddyfile"):
-        text = render(directory, name, values)
+    for name, text in render_caddyfiles(directory, values, site.SUFFIX).items():
         for old, new in replacements.items():
             text = text.replace(old, new)
         (directory / name).write_text(text)
-    return ports
 
 
 def grant_lease(directory: Path) -> None:

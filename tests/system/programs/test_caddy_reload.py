@@ -10,7 +10,8 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from tests.support.caddy import MACHINE_SCRIPT, caddy_program
+from litefs_django.deploy.machines.machine import SCRIPT
+from tests.support.caddy import caddy_program
 from tests.support.machine import ROOT, wait_until
 from tests.support.requirements import require, require_program
 
@@ -50,12 +51,12 @@ def reload_during_visits(caddy: str) -> None:
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     subprocess.run([caddy, "start"], check=True)  # it ends with the namespace
     wait_until(lambda: all(get(each) == "204" for each in DOMAINS), "Caddy has its certificates")
-    script = '. "$0"; cd; delaying_visitors "$1" reload --force'
+    script = f'{SCRIPT}cd; delaying_visitors "$0" reload --force'
     with ThreadPoolExecutor(3) as threads:
         threads.map(visit, DOMAINS)
         try:
             for _ in range(10):
-                subprocess.run(["bash", "-c", script, MACHINE_SCRIPT, caddy], check=True)
+                subprocess.run(["bash", "-c", script, caddy], check=True)
                 served.clear()
                 wait_until(lambda: len(served) == 3, "all visitors connect again")
         finally:

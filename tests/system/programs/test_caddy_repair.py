@@ -27,7 +27,7 @@ def as_caddy(network: Network, script: str) -> str:
 
 
 def install_repair() -> None:
-    Machine("web1", "1", is_witness=False).call("install_caddy_repair", data=CADDY_REPAIR)
+    Machine("web1", "1", is_witness=False).call("install_shared_units", "", data=CADDY_REPAIR)
 
 
 def restart_after(network: Network, damage: str) -> None:

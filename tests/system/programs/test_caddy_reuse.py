@@ -35,7 +35,7 @@ class Site:
         self.server = Server(kind, directory / "server", stack, _CONFIG.format(lifetime))
         self._port = write_files(directory, f"127.0.0.1:{self.server.port}", has_peers=False)[0]
         self._context = ssl.create_default_context(cafile=directory / "litefs-authority.pem")
-        caddyfile = directory / "Caddyfile"
+        caddyfile = directory / "nodes.Caddyfile"
         caddyfile.write_text(caddyfile.read_text().replace("keepalive 500ms", "keepalive 5m"))
         stack.enter_context(running(program, directory))
         log = directory / "log"

@@ -89,9 +89,10 @@ class Machine:
         self.replace("import public", f"{peer}import public")
 
     def replace(self, old: str, new: str) -> None:
-        text = (self.directory / "Caddyfile").read_text()
-        assert old in text
-        (self.directory / "Caddyfile").write_text(text.replace(old, new))
+        paths = [path for path in self.directory.glob("*Caddyfile") if old in path.read_text()]
+        assert paths
+        for path in paths:
+            path.write_text(path.read_text().replace(old, new))
 
     def be_own_peer(self) -> None:
         """Let the long way lead to a real port for nodes. The lease counts only there."""

@@ -15,27 +15,29 @@ from unittest.mock import Mock
 import pytest
 
 from litefs_django.cluster.peers.certificates import issue_for_https
-from litefs_django.deploy import layout
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.layout import SiteLayout
 from litefs_django.deploy.machines import certificates
 from litefs_django.deploy.machines import machine as machine_module
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.machine import Machine
-from litefs_django.deploy.packing.rendering import render
 from tests.support.caddy import caddy_program
 from tests.support.machine import wait_until
 from tests.support.requirements import require, require_program
 from tests.system.deploy.machines import COMPUTER, Machines, address, run
 from tests.system.deploy.project import DOMAIN, count_certificates, request, start_pebble
+from tests.system.programs.test_caddy import render_caddyfiles
 from tests.unit.deploy.disk import write
 
 AUTHORITIES = f"""{{% extends "public.Caddyfile" %}}{{% block acme %}}dir https://{COMPUTER}:14000/dir
 test_dir https://{COMPUTER}:14001/dir
 trusted_roots /etc/caddy/pebble.pem{{% endblock %}}"""
 MOUNTS = """
-chmod -R a+rX .; chmod +x usr/local/sbin/*; chown caddy: var/lib/caddy
-for path in etc/caddy etc/hosts etc/systemd/system srv usr/local/sbin var/lib/caddy; do mount --bind $path /$path; done
+chmod -R a+rX .; chmod +x usr/local/sbin/*; chown caddy: var/lib/caddy var/log/caddy
+for path in etc/caddy etc/hosts etc/systemd/system srv usr/local/sbin var/lib/caddy var/log; do
+    mount --bind $path /$path
+done
 mount -t tmpfs none /run
 """
 CADDY = (
@@ -52,7 +54,7 @@ NO_AUTHORITY = CLOSE.replace("input", "output").replace("80", "14000")
 OPEN = "nft delete table ip t"
 NEW_KEY = "openssl ecparam -name prime256v1 -genkey -noout -out"
 STORAGE = "/var/lib/caddy/.local/share/caddy"
-TIMER = "bash /srv/config/order-certificates"
+TIMER = "bash /srv/shared/order-certificates"
 
 
 class Network(Machines):
@@ -87,23 +89,27 @@ class Network(Machines):
         self._caddies[number].wait()
 
     def _files(self, number: int, count: int) -> dict[str, str]:
-        hosts, name = {each: f"web{each}{layout.HOST_SUFFIX}" for each in range(1, count + 1)}, f"web{number}"
-        peers = [f"{host}:{layout.PROXY_PORT}" for each, host in hosts.items() if each != number]
-        values = {"deploy": {"domains": [DOMAIN]}, "node": name, "peers": peers}
+        site = SiteLayout()
+        hosts, name = {each: f"web{each}{site.HOST_SUFFIX}" for each in range(1, count + 1)}, f"web{number}"
+        peers = [site.proxy_address(f"web{each}") for each in hosts if each != number]
+        values = {"layout": site.for_templates(), "deploy": {"domains": [DOMAIN]}, "node": name, "peers": peers}
+        caddyfiles = render_caddyfiles(self.directory, values)
+        public = caddyfiles.pop("public.Caddyfile")
         identity = issue_for_https(name, ("secret",), hosts[number])
         return {
-            "etc/caddy/Caddyfile": render(self.directory, "Caddyfile", values),
+            **{f"etc/caddy/{file}": text for file, text in caddyfiles.items()},
             "etc/caddy/litefs-node.pem": identity.key_and_certificate,
             "etc/caddy/litefs-authority.pem": identity.authorities,
             "etc/caddy/pebble.pem": (self.wheels / "pebble.pem").read_text(),
             "etc/hosts": "".join(f"{address(each)} {host}\n" for each, host in hosts.items()),
             "etc/systemd/system/empty": "",
-            "srv/config/secrets": f"NODE={name}",
-            "srv/config/domains": f"{DOMAIN} not-public-yet.test",
-            f"srv/litefs-site/releases/id/{name}/public.Caddyfile": render(self.directory, "public.Caddyfile", values),
+            "srv/etc/litefs-site/secrets": f"NODE={name}",
+            "srv/etc/litefs-site/domains": f"{DOMAIN} not-public-yet.test",
+            f"srv/litefs-site/releases/id/{name}/public.Caddyfile": public,
             "usr/local/sbin/journalctl": "#!/bin/sh\ncat /srv/log",
             "usr/local/sbin/systemctl": SYSTEMCTL,
             "var/lib/caddy/empty": "",
+            "var/log/caddy/empty": "",
         }
 
     def shell(self, number: int, script: str) -> str:
@@ -141,9 +147,9 @@ def network(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Network
     require("A network namespace needs root." if os.geteuid() else None)
     for program in ("caddy", "nft", "pebble"):
         require_program(program)
-    script = f"{machine_module._SCRIPT.read_text()}\nCONFIG=/srv/config\n"
-    write(tmp_path, {"litefs_deploy/public.Caddyfile": AUTHORITIES, "script": script})
-    monkeypatch.setattr(machine_module, "_SCRIPT", tmp_path / "script")
+    script = machine_module.SCRIPT.replace("CONFIG=/etc", "CONFIG=/srv/etc") + "CONFIGS=/srv/etc; SHARED=/srv/shared"
+    write(tmp_path, {"litefs_deploy/public.Caddyfile": AUTHORITIES})
+    monkeypatch.setattr(machine_module, "SCRIPT", script)
     with Network(tmp_path) as network:
 
         def command(machine: Machine, *remote: str, **options: object) -> list[str]:
@@ -185,7 +191,7 @@ def test_a_deploy_orders_again_after_caddy_has_given_up(network: Network) -> Non
 def test_orders_are_limited_and_the_timer_continues(network: Network) -> None:
     def reloads_after(minutes: int) -> int:
         """Run the timer's job as if the four orders were this old."""
-        network.shell(1, f'sed -i "s/.*/$(date -d -{minutes}min +%s)/" /srv/config/orders; {TIMER}')
+        network.shell(1, f'sed -i "s/.*/$(date -d -{minutes}min +%s)/" /srv/etc/litefs-site/orders; {TIMER}')
         return network.log(1).count('"uri":"/load"')
 
     network.add(1, 1)
@@ -202,7 +208,7 @@ def test_orders_are_limited_and_the_timer_continues(network: Network) -> None:
     assert reloads_after(61) == 5
     wait_until(lambda: network.is_trusted(1), "it has a certificate")
     assert reloads_after(1000) == 5
-    network.shell(1, "test ! -e /srv/config/orders")
+    network.shell(1, "test ! -e /srv/etc/litefs-site/orders")
 
 
 def test_the_timer_only_reloads_caddy(network: Network) -> None:
@@ -210,10 +216,10 @@ def test_the_timer_only_reloads_caddy(network: Network) -> None:
     network.shell(1, NO_AUTHORITY)
     failed_deploy(network)
     mistake = "/etc/caddy/public-own.Caddyfile"
-    network.shell(1, f"rm /srv/config/orders; echo 'import missing' > {mistake}; ! {TIMER}")
+    network.shell(1, f"rm /srv/etc/litefs-site/orders; echo 'import missing' > {mistake}; ! {TIMER}")
     network.shell(1, "test ! -e /srv/restarted")
-    marker = "/srv/config/caddy_changed"  # of a deploy that begins while the job runs
-    network.shell(1, f"rm /srv/config/orders {mistake}; touch {marker}; {TIMER}; test -e {marker}")
+    marker = "/srv/etc/litefs-site/caddy_changed"  # of a deploy that begins while the job runs
+    network.shell(1, f"rm /srv/etc/litefs-site/orders {mistake}; touch {marker}; {TIMER}; test -e {marker}")
 
 
 @pytest.mark.exhaustive

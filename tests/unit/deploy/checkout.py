@@ -7,6 +7,7 @@ import os
 import re
 import subprocess
 import sys
+from base64 import b64encode
 from dataclasses import dataclass
 from pathlib import Path
 from textwrap import dedent
@@ -35,7 +36,6 @@ LC_ALL=C read -r -N "$size" script
 case $(tail -n 2 <<< "$script") in
     facts*) cat facts ;;
     hold_lock*) echo lock taken; cat > /dev/null ;;
-    release_file*environment) cat environment ;;
     release_file*) echo '{"id": "a", "venv": "", "fingerprint": "", "nodes": ["web1"], "packages": [], "workers": [],
         "domain": "site.test", "check_path": "/"}' ;;
     run*inspect*) echo '{"installed": []}' ;;
@@ -94,7 +94,7 @@ class Checkout:
 
     def pretend_deployed(self, environment: str = "") -> None:
         facts = "NODE=web1\nSECRET_KEY=k\nLITEFS_SECRET=s\ndomains=site.test\ncurrent=a\ngeneration=1"
-        self.add({"../machine/facts": facts, "../machine/environment": environment})
+        self.add({"../machine/facts": f"{facts}\nenvironment={b64encode(environment.encode()).decode()}"})
 
     def manage(self, *arguments: str, answers: str = "", **variables: str) -> Result:
         environment = {name: value for name, value in os.environ.items() if name != "DJANGO_SETTINGS_MODULE"}

@@ -52,11 +52,13 @@ class Disk(Machine):
         super().__init__(root.name, "nowhere", is_witness=False)
         self.root, self.state = root, state
         self.limit = ""  # a command of the shell
-        (root / "venvs").mkdir(parents=True, exist_ok=True)
+        for name in ("venvs", "published"):
+            (root / name).mkdir(parents=True, exist_ok=True)
         state.mkdir(exist_ok=True)
 
     def command(self, *remote: str, options: tuple[str, ...] = ()) -> list[str]:
         paths = {"SITE": self.root, "STATE": self.state, "RUN": self.root / "run", "PYTHON": _PYTHON}
+        paths["CONFIGS"] = paths["SHARED"] = self.root / "etc"
         paths["DEPLOY"] = self.root.with_name(f"{self.name}-deploy")
         variables = " ".join(f"{name}={shlex.quote(str(path))}" for name, path in paths.items())
         return ["bash", "-c", _READ_SCRIPT, f"{variables}{_STUBS}{self.limit}"]
@@ -64,7 +66,7 @@ class Disk(Machine):
     def install(self, id: str, files: Mapping[str, str] = {}, build: str = "", **fields: object) -> Path:
         """Return the release's directory site/. `fields` are those of release.json."""
         contents = {f"site/{name}": text for name, text in {"manage.py": "", **files}.items()}
-        contents |= {"release.json": json.dumps(fields), "environment": "", "web1/Caddyfile": ""}
+        contents |= {"release.json": json.dumps(fields), "web1/Caddyfile": ""}
         contents |= {"run": '#!/bin/sh\ncd -P "${0%/*}/site" && exec "$@"', "build": f"#!/bin/sh -e\n{build}"}
         archive = io.BytesIO()
         with tarfile.open(fileobj=archive, mode="w:gz") as tar:

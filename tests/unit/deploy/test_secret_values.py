@@ -4,13 +4,14 @@ import itertools
 import os
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
 from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.machines.environment import Environment
 from litefs_django.deploy.machines.facts import Facts
 from litefs_django.deploy.packing import environment_file
 from litefs_django.deploy.rollout.old_secrets import OldSecrets
@@ -30,45 +31,36 @@ def run_with_settings(directory: Path, settings: str, words: Sequence[str]) -> s
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("earlier", "returning"),
+    ("earlier", "differs"),
     [
-        ("SECRET_KEY = 'generated'", ["SECRET_KEY"]),
-        ("SECRET_KEY = 'new'; SECRET_KEY_FALLBACKS = ['leaked']", ["SECRET_KEY_FALLBACKS"]),
-        ("SECRET_KEY = 'new'", []),
-        ("1 / 0", ["APP_SECRET"]),
+        ("SECRET_KEY = 'generated'", True),
+        ("SECRET_KEY = 'new'; SECRET_KEY_FALLBACKS = ['leaked']", True),
+        ("SECRET_KEY = 'new'", False),
+        ("1 / 0", False),
     ],
 )
-def test_a_key_that_is_in_no_variable(tmp_path: Path, earlier: str, returning: list[str]) -> None:
+def test_a_key_that_is_in_no_variable(tmp_path: Path, earlier: str, differs: bool) -> None:
     def ask(function: str, release: str, *words: str) -> str:
-        if function == "release_file":
-            return "export APP_SECRET=new" if release == "b" else ""
         (tmp_path / release).mkdir()
         return run_with_settings(tmp_path / release, "SECRET_KEY = 'new'" if release == "b" else earlier, words)
 
-    facts = Facts(releases=["a", "b"])
-    assert OldSecrets.find(Mock(machines=[Mock(facts=facts, ask=ask)]), "b", "a").returning == returning
+    assert OldSecrets.find(cluster_with(ask, "a", "b"), "b", "a").has_other_key == differs
 
 
-def test_a_copy_of_the_generated_key_is_not_lacking(monkeypatch: pytest.MonkeyPatch) -> None:
-    def ask(function: str, release: str, *words: str) -> str:
-        return "export SECRET_KEY=generated\nexport TOKEN=new" if release == "b" else ""
-
-    monkeypatch.setattr("litefs_django.deploy.rollout.old_secrets.read_keys", lambda machine, release: ["generated"])
-    found = OldSecrets.find(Mock(machines=[Mock(facts=Facts(releases=["a", "b"]), ask=ask)]), "b", "a")
-    assert (found.returning, found.lacking) == ([], ["TOKEN"])
+def cluster_with(ask: Callable[..., str], *releases: str) -> Mock:
+    machine = Mock(facts=Facts(releases=releases), ask=ask)
+    machine.read_release.return_value.variables = ["SECRET_KEY", "KEPT", "TOKEN"]
+    return Mock(machines=[machine], environment=Environment({"KEPT": ""}))
 
 
 def test_settings_that_hang_and_a_lost_release_stop_no_rollback(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def ask(function: str, release: str, *words: str) -> str:
-        if function == "release_file":
-            return "export TOKEN=old"
         return run_with_settings(tmp_path, "import signal; signal.pause()", words)
 
     monkeypatch.setattr("litefs_django.deploy.machines.deployed_secrets._SETTINGS_TIMEOUT", 0.01)
-    cluster = Mock(machines=[Mock(facts=Facts(releases=["a"]), ask=ask)])
-    assert OldSecrets.find(cluster, "b", "a").returning == ["TOKEN"]
+    assert OldSecrets.find(cluster_with(ask, "a"), "b", "a").lacking == ["TOKEN"]
 
 
 def test_each_value_returns_exactly(tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ import pytest
 
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.common.site import Site
+from litefs_django.deploy.machines.machine import SCRIPT
 from litefs_django.deploy.packing.release import ReleaseBuilder
 from litefs_django.deploy.packing.resolving import Resolution
 from tests.support.machine import ROOT
@@ -19,7 +20,7 @@ from tests.unit.deploy.packages import PYTHON
 DEPLOY = DeploySettings(domains=["site.test"], machines={"web1": "root@web1"})
 # Together with the defaults, these take each branch of the templates.
 ALL_OPTIONS = {
-    "deploy": replace(DEPLOY, directories=["my logs"], build=["python manage.py collectstatic --noinput"]),
+    "deploy": replace(DEPLOY, site="shop", directories=["my logs"], build=["python manage.py collectstatic --noinput"]),
     "extras": ["backup"],
     "import_paths": ["src"],
     "shared": {"MEDIA_ROOT": "my media"},
@@ -33,8 +34,8 @@ def assert_no_findings(*scripts: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_script_of_root() -> None:
-    assert_no_findings(ROOT / "litefs_django/deploy/as_root/machine.sh")
+def test_the_script_of_root(tmp_path: Path) -> None:
+    assert_no_findings(write(tmp_path, {"machine.sh": SCRIPT}) / "machine.sh")
 
 
 @pytest.mark.slow

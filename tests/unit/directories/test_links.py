@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from litefs_django.deploy import layout
+from litefs_django.deploy.this_site import here
 from litefs_django.directories import copying, database, links
 from litefs_django.directories.store import Store
 from tests.support.damage import execute
@@ -52,7 +52,7 @@ def test_a_second_slash_leads_no_copy_of_a_link_outside(local: Path) -> None:
 
 
 def test_a_link_outlives_its_release(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert Path(links.DEPLOYED, "current") == layout.CURRENT
+    assert Path(links.DEPLOYED, "current") == here.CURRENT
     monkeypatch.setattr(links, "DEPLOYED", str(tmp_path))
     (tmp_path / "releases/kept").mkdir(parents=True)
     python = f"python3.{sys.version_info.minor}"

@@ -16,9 +16,9 @@ from litefs_django.backup.discovery import find_added
 from litefs_django.backup.errors import DamagedBackup
 from litefs_django.backup.store import BackupStore
 from litefs_django.data.moments import format_moment, parse_moment
-from litefs_django.deploy import layout
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.on_machine import copies, restore_tasks
+from litefs_django.deploy.this_site import here
 from litefs_django.system.formatting import format_size
 from tests.unit.backup.conftest import clock, node
 from tests.unit.backup.simulation import Clock, Node
@@ -203,7 +203,7 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A machine of litefs_deploy. Its settings and its present migrations are fakes."""
     settings = SimpleNamespace(backup=f"file://{tmp_path}/store", mount_path=Path("/litefs"), data_path=tmp_path)
     monkeypatch.setattr("litefs_django.conf.site_conf.read", lambda: settings)
-    monkeypatch.setattr(layout, "RESTORED", tmp_path / "copies")
+    monkeypatch.setattr(here, "RESTORED", tmp_path / "copies")
     monkeypatch.setattr(copies, "names", lambda: {"default": NAME})
     monkeypatch.setattr(restore_tasks, "find_later_migrations", lambda alias, copy: [])
 

@@ -63,7 +63,7 @@ def main(site: str, state: str, command: str, argument: str = "", project: str =
         result = commands[command]()
     except OSError as error:
         if isinstance(error, PermissionError):
-            advice = "Give it to the user litefs-site, with write access"
+            advice = "Give it to the site's user, with write access"
         else:
             advice = "Check the disk"
         sys.exit(f"Cannot handle the site's files: {error}. {advice}, and deploy again.")

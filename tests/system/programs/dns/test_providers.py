@@ -5,11 +5,11 @@ from dataclasses import replace
 
 import pytest
 
-from litefs_django.deploy import layout
 from litefs_django.deploy.errors import ProviderError
 from litefs_django.deploy.records import name_servers, providers, request, session
 from litefs_django.deploy.records.files import Config
 from litefs_django.deploy.records.plan import Record
+from litefs_django.deploy.this_site import here
 from tests.support import name_server
 from tests.system.programs.dns import imitations
 from tests.system.programs.dns.imitations import ZONE, Zone
@@ -37,7 +37,7 @@ def test_a_foreign_record_stays(config: Config) -> None:
 
 @ALL
 def test_no_change_without_the_majority(config: Config) -> None:
-    layout.DNS_BRIEFING.unlink()
+    here.DNS_BRIEFING.unlink()
     assert run("test", config, ZONE, OWN | {OLD: FORMER}) == {OLD: 3600}
 
 
@@ -47,7 +47,7 @@ def test_the_hourly_test_writes(config: Config, provider: str) -> None:
     assert run("test", config, ZONE, {OLD: STEADY}) == run("sync", reader, ZONE, {OLD: STEADY}) == {OLD: 60}
     with pytest.raises(ProviderError, match=r"REFUSED|403 Forbidden"):
         run("test", reader, ZONE, {OLD: STEADY})
-    layout.DNS_BRIEFING.unlink()  # as on the owner's computer
+    here.DNS_BRIEFING.unlink()  # as on the owner's computer
     with pytest.raises(ProviderError, match=r"REFUSED|403 Forbidden"):
         run("rewrite", reader, ZONE, {OLD: STEADY})
 

@@ -61,6 +61,8 @@ def test_a_subcommand_and_its_values(line: str, values: dict[str, Any]) -> None:
     ("line", "refusal"),
     [
         ("restrat web2", "Did you mean `litefs_deploy restart`?"),
+        ("staging status", "--deployment staging status"),
+        ("uninstall staging", "put --deployment before it"),
         ("revert", "Did you mean `litefs_deploy rollback`?"),
         ("deploy --noinput", "A deploy needs none."),
         ("createsuperuser", "`litefs_deploy manage createsuperuser`"),

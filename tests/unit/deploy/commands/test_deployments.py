@@ -21,7 +21,7 @@ def test_staging(checkout: Checkout) -> None:
     assert "Write --settings in full" in checkout.deploy("--setting=shop.staging", *flush).refusal
     refusal = checkout.deploy("--deployment=staging", *flush).refusal
     assert "There is no litefs_settings_staging.py" in refusal
-    assert "This was `litefs_deploy --deployment=staging`. Without these options" in refusal
+    assert "This command had --deployment=staging." in refusal
     checkout.add({"litefs_settings_copy.py": (checkout.path / "litefs_settings.py").read_text()})
     assert 'shares LITEFS_DEPLOY["DOMAINS"] and' in checkout.deploy("--deployment=copy", *flush).refusal
     assert not (checkout.machine / "calls").exists()
@@ -35,6 +35,20 @@ def test_staging(checkout: Checkout) -> None:
     assert checkout.deploy("--settings=shop.staging", *flush).stderr.startswith("Site: staging.test ")
     assert "root@" not in (checkout.machine / "calls").read_text()
     assert checkout.deploy(*flush).stderr.startswith("Site: site.test ")
+
+
+@pytest.mark.slow
+def test_staging_inherits_all_but_the_jobs(checkout: Checkout) -> None:
+    assert checkout.deploy(*FIRST, "--backup=s3://bucket/live").has_begun
+    keys = 'PACKAGES=["libmagic1"], BUILD=["make"], SCHEDULE={"clearsessions": "daily"}, DIRECTORIES=["logs"]'
+    checkout.add({"litefs_settings.py": f"LITEFS_DEPLOY.update({keys})"})
+    result = checkout.deploy(
+        "staging.test", "staging@127.0.0.1", "--balancer", "--deployment=staging", "--dry-run", VERBOSE
+    )
+    text = result.file("litefs_settings_staging.py")
+    for line in ('"PACKAGES": ["libmagic1"]', '"BUILD": ["make"]', '"SCHEDULE": {}', '"DIRECTORIES": ["logs"]'):
+        assert line in text
+    assert "bucket/live" not in text
 
 
 @pytest.mark.exhaustive
@@ -121,16 +135,10 @@ def test_empty_key(checkout: Checkout) -> None:
     ],
 )
 def test_changes_that_need_approval(new: dict[str, str], losses: list[str]) -> None:
-    deployed = DeployedSecrets({"A": "first"}, [], "generated", "cluster")
+    deployed = DeployedSecrets({"A": "first"}, [], "generated")
     for _ in range(2):
-        deployed = replace(deployed, variables={"A": "second"}, replaced=deployed.replaced_after({"A": "second"}))
+        deployed = replace(deployed, variables={"A": "second"}, replaced=deployed.replace_by({"A": "second"}).replaced)
     assert [text.partition(",")[0] for text in deployed.losses(new, ["KEY"])] == losses
-
-
-def test_an_earlier_value_is_known_after_a_change_of_the_cluster_secret() -> None:
-    replaced = DeployedSecrets({"A": "first"}, [], "generated", "cluster").replaced_after({"A": "second"})
-    deployed = DeployedSecrets({"A": "second"}, replaced, "generated", "new cluster")
-    assert deployed.losses({"A": "first"}, []) == ["return A to an earlier value"]
 
 
 @pytest.mark.parametrize(
@@ -144,7 +152,7 @@ def test_an_earlier_value_is_known_after_a_change_of_the_cluster_secret() -> Non
     ],
 )
 def test_which_key_the_site_has_used(old: dict[str, str], key: str, is_changed: bool) -> None:
-    losses = DeployedSecrets(old, [], "generated", "cluster").losses(old | {"KEY": key}, ["KEY"])
+    losses = DeployedSecrets(old, [], "generated").losses(old | {"KEY": key}, ["KEY"])
     assert [text.partition(",")[0] for text in losses] == (["change KEY"] if is_changed else [])
 
 

@@ -95,7 +95,7 @@ def test_when_the_key_is_copied(tmp_path: Path, changes: dict[str, object], expe
 
 
 def test_another_computer_needs_no_copy() -> None:
-    deployed = DeployedSecrets({"SECRET_KEY": "generated", "TOKEN": "a"}, [], "generated", "s")
+    deployed = DeployedSecrets({"SECRET_KEY": "generated", "TOKEN": "a"}, [], "generated")
     assert deployed.changed({"TOKEN": "a"}) == []
     assert deployed.losses({"TOKEN": "a"}, []) == []
     assert deployed.losses({"TOKEN": "a", "SECRET_KEY": "other"}, ["SECRET_KEY"])

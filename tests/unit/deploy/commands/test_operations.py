@@ -14,12 +14,12 @@ import pytest
 
 from litefs_django.deploy.commands import download, maintenance, removing, upgrade_os
 from litefs_django.deploy.common.configuration import DeploySettings
+from litefs_django.deploy.common.intent import Intent
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError, Unreachable
 from litefs_django.deploy.machines import preflight
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.cluster_status import Status
-from litefs_django.deploy.machines.earlier_formats import convert
 from litefs_django.deploy.machines.facts import Facts
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.packing.machine_list import copy_without_machines, without_machines
@@ -381,14 +381,19 @@ def test_a_new_machine_makes_no_majority(deployed: MakeCluster) -> None:
         removing.find_lost(cluster, Mock())
 
 
+def after_failed_repair(release: str) -> Facts:
+    intent = Intent(generation=2, target=release, previous="a", last_good="a")
+    return Facts(generation=1, current=release, previous="a", last_served="a", intent=intent)
+
+
 def test_a_failed_repair_keeps_the_way_back(deployed: MakeCluster) -> None:
     cluster = deployed(1)
-    cluster.machines[0].facts = convert(Facts(generation=1, current="failed", previous="a", last_served="a"))
+    cluster.machines[0].facts = after_failed_repair("failed")
     assert History(cluster).plan("next").previous == "a"
 
 
 def older_rollout(cluster: Cluster) -> Rollout:
-    unused: dict[str, Any] = dict.fromkeys(("origin", "archive", "site", "dns", "data", "is_new_site"))
+    unused: dict[str, Any] = dict.fromkeys(("origin", "archive", "site", "environment", "dns", "data", "is_new_site"))
     return Rollout(cluster=cluster, console=QUIET, choices=Choices(), release=Mock(id="older"), backup=None, **unused)
 
 
@@ -411,7 +416,7 @@ def test_a_repair_with_an_older_checkout(
 def test_a_repeated_repair_with_an_older_checkout(deployed: MakeCluster) -> None:
     cluster = deployed(1)
     machine: Any = cluster.machines[0]
-    machine.facts = convert(Facts(generation=1, current="older", previous="a", last_served="a"))
+    machine.facts = after_failed_repair("older")
     machine.task = Mock(side_effect=[["shop.0001"], {"names": ["shop.0002"]}])
     rollout = older_rollout(cluster)
     with pytest.raises(DeployError, match=r"this release lacks: shop\.0002"):

@@ -155,7 +155,7 @@ def test_checks_outlast_a_crowd(tmp_path: Path) -> None:
         return connection
 
     path = f"{tmp_path}/s"
-    script = f"{machine._SCRIPT.read_text()}\nSOCKET={path}\nstatus_of site.test /"
+    script = f"{machine.SCRIPT}\nSOCKET={path}\nstatus_of site.test /"
     with UnixStreamServer(path, Handler) as server:
         run_in_thread(lambda: server.serve_forever(0.01))
         try:

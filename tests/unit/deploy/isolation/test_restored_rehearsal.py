@@ -12,7 +12,8 @@ from tests.unit.deploy.oracle import Oracle
 BEFORE = """
 import pathlib
 from litefs_django.deploy import layout
-layout.RESTORED = pathlib.Path("../restored").resolve()
+from litefs_django.deploy.this_site import here
+here.RESTORED = pathlib.Path("../restored").resolve()
 """
 COMMAND = BEFORE + REHEARSE.replace('rehearse(".", "site.test", "/")', "rehearse_restored()")
 

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.caddy import CADDY_VERSION, MACHINE_SCRIPT
+from litefs_django.deploy.machines.machine import SCRIPT
+from tests.support.caddy import CADDY_VERSION
 from tests.support.requirements import require_program
 from tests.unit.deploy.disk import write
 
@@ -29,7 +30,7 @@ _OPTIONS = {
     "Dir::State::status": "dpkg/status",
 }
 _STUBS = """
-cd "$1"; CADDY_PINS=$1/pins/caddy; UNITS=$1
+cd "$1"; CADDY_PINS=$1/pins/caddy; UNITS=$1; SHARED=$1/shared
 systemctl() { false; }; sync() { :; }
 quietly() { echo "${*: -1}"; }
 convert_caddy_storage() { echo converted; }
@@ -58,7 +59,7 @@ class Apt:
 
     def run(self, script: str) -> subprocess.CompletedProcess[str]:
         variables = {"APT_CONFIG": f"{self.directory}/apt.conf", "DPKG_ADMINDIR": f"{self.directory}/dpkg"}
-        command = ["bash", "--norc", "-c", f'. "$0"{_STUBS}{script}', MACHINE_SCRIPT, self.directory]
+        command = ["bash", "--norc", "-c", f"{SCRIPT}{_STUBS}{script}", "bash", self.directory]
         return subprocess.run(command, env=os.environ | variables, capture_output=True, text=True, check=False)
 
 
@@ -129,9 +130,8 @@ def test_a_held_caddy_that_is_too_old(apt: Apt) -> None:
 
 @pytest.mark.parametrize("timer", ["install_update_timer", "install_order_timer"])
 def test_the_script_of_a_timer_has_all_that_it_uses(apt: Apt, timer: str) -> None:
-    script = apt.run(f'update() {{ [[ $2 != "$CONFIG"/* ]] || cat "$1"; }}; update_time() {{ :; }}; {timer}').stdout
-    original = MACHINE_SCRIPT.read_text()
-    functions = set(re.findall(r"^(\w+_\w+)\(\)", original, re.MULTILINE))
-    variables = set(re.findall(r"^([A-Z_]+)=", original, re.MULTILINE))
+    script = apt.run(f'update() {{ [[ $2 != "$SHARED"/* ]] || cat "$1"; }}; update_time() {{ :; }}; {timer}').stdout
+    functions = set(re.findall(r"^(\w+_\w+)\(\)", SCRIPT, re.MULTILINE))
+    variables = set(re.findall(r"^([A-Z_]+)=", SCRIPT, re.MULTILINE))
     assert functions & set(re.findall(r"\w+", script)) == functions & set(re.findall(r"(?m)^(\w+) \(\)", script))
     assert variables & set(re.findall(r"\$\{?(\w+)", script)) <= set(re.findall(r"(?m)^declare -. (\w+)", script))

@@ -33,7 +33,7 @@ PRINT = (
     'settings.ONLINE_LITEFS["BACKUP"], settings.STORAGES["default"]["BACKEND"])'
 )
 
-each_format = pytest.mark.parametrize("format", [3, 6, 7, 10, 11])
+each_format = pytest.mark.parametrize("format", [3, 6, 7, 10, 11, 14, 15])
 
 
 def frozen_machine(directory: Path, format: int, generation: int = GENERATION) -> tuple[Cluster, Disk]:
@@ -68,8 +68,7 @@ def test_the_history(tmp_path: Path, format: int) -> None:
         assert cluster.unfinished is None
     else:
         assert cluster.unfinished is not None
-        command = "rollback" if format == 7 else "replace web1"
-        assert cluster.unfinished.hint.endswith(f"litefs_deploy {command}")
+        assert cluster.unfinished.hint.endswith("litefs_deploy")  # no subcommand runs before the upgrade
 
 
 def test_an_intent_from_before_a_switch_of_machine_format_6(tmp_path: Path) -> None:
@@ -79,18 +78,18 @@ def test_an_intent_from_before_a_switch_of_machine_format_6(tmp_path: Path) -> N
 
 @each_format
 def test_the_secrets(tmp_path: Path, format: int) -> None:
-    _, disk = frozen_machine(tmp_path, format)
-    secrets = DeployedSecrets.read(disk, disk.read_release(disk.facts.current))
+    cluster, disk = frozen_machine(tmp_path, format)
+    secrets = DeployedSecrets.of(cluster, disk.read_release(disk.facts.current))
     assert (secrets.variables, secrets.generated_key) == ({"API_KEY": 'it is "old"'}, "k")
-    # Machine format 3 records no replaced values.
-    assert secrets.losses({"API_KEY": "leaked"}, []) == ([] if format == 3 else ["return API_KEY to an earlier value"])
-    assert set(secrets.replaced) < set(secrets.replaced_after({"API_KEY": "newer"}))
+    # Earlier ones record replaced values with another key, or not at all.
+    assert secrets.losses({"API_KEY": "leaked"}, []) == ([] if format < 11 else ["return API_KEY to an earlier value"])
+    assert set(secrets.replaced) < set(secrets.replace_by({"API_KEY": "newer"}).replaced)
 
 
 @each_format
 def test_only_the_shared_directory_has_its_uploads(tmp_path: Path, format: int) -> None:
     _, disk = frozen_machine(tmp_path, format)
-    assert disk.read_release(disk.facts.current).shares_uploads == (format == 11)
+    assert disk.read_release(disk.facts.current).shares_uploads == (format >= 11)
 
 
 @pytest.mark.slow

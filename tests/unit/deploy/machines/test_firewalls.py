@@ -15,6 +15,7 @@ from litefs_django.deploy.machines import firewalls, public_ports, public_side
 from litefs_django.deploy.machines.cluster import Cluster
 from litefs_django.deploy.machines.facts import Facts, Listener
 from litefs_django.deploy.machines.machine import Machine
+from litefs_django.deploy.packing.rendering import render
 from tests.unit.deploy.disk import write
 
 V4 = "10.0.0.1"
@@ -62,7 +63,9 @@ class Network:
             machine.facts = Facts(addresses=[machine.address, f"fd00::{number}"], **facts or {})
         deployment = Mock(project=self.project, cluster=cluster, console=console)
         clearance = Clearance(deployment)
-        clearance.checked = Mock(builder=Mock(site={}))
+        caddyfile = render(self.project, "public.Caddyfile", {})
+        rendered = {f"{name}/public.Caddyfile": caddyfile for name in deploy.machines}
+        clearance.checked = Mock(builder=Mock(rendered=rendered))
         try:
             prechecks._check_drops(deployment, clearance, firewalls.find_drops(cluster))
             firewalls.check_firewalls(cluster)
@@ -148,4 +151,4 @@ def test_ports_between_the_machines(network: Network) -> None:
     network.failing = {f"{V4}/20204": "blocked"}
     lines = network.refusal().splitlines()
     assert lines[0] == "web2 (b) cannot reach port 20204 of web1."
-    assert "    iptables -I INPUT -p tcp -s 10.0.0.1,10.0.0.2 -m multiport --dports 20204,20205 -j ACCEPT" in lines
+    assert "    iptables -I INPUT -p tcp -s 10.0.0.1,10.0.0.2 -m multiport --dports 20204:20223 -j ACCEPT" in lines

@@ -1,6 +1,7 @@
 """The real machine.sh in a temporary directory. A script stands in for ssh, and prints text as a login script may."""
 
 import io
+import json
 import os
 import re
 import subprocess
@@ -15,10 +16,11 @@ from litefs_django.deploy.machines import machine as module
 from litefs_django.deploy.machines.facts import Facts, Listener, Retired
 from litefs_django.deploy.machines.machine import Machine
 from litefs_django.deploy.packing import own_package
+from litefs_django.deploy.packing.rendering import render
 from litefs_django.system import unix_socket
 from tests.support.machine import wait_until
 from tests.support.requirements import require_program
-from tests.unit.deploy.disk import write
+from tests.unit.deploy.disk import read, write
 
 _PROGRAMS = {
     "bin/ssh": '#!/bin/bash\nprintf "Welcome\\ncurrent=x\\n1"; echo Hello >&2; exec env SHLVL=0 sh -c "${@: -1}"',
@@ -34,12 +36,14 @@ published_by() { content "$SITE/primary"; }
 
 @pytest.fixture
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    script = re.sub(r"(?m)^(SITE|CONFIG|STATE|RUN|DEPLOY|ZONES)=.*", rf"\1={tmp_path}/\1", module._SCRIPT.read_text())
-    write(tmp_path, {**_PROGRAMS, "machine.sh": script + _STUBS, "SITE/generation": "1"})
+    names = "SITE|CONFIG|CONFIGS|SHARED|STATE|RUN|DEPLOY|ZONES"
+    script = re.sub(rf"(?m)^ *({names})=.*", rf"\1={tmp_path}/\1", module.SCRIPT)
+    write(tmp_path, {**_PROGRAMS, "SITE/generation": "1"})
+    (tmp_path / "SITE/published").mkdir()
     for name in _PROGRAMS:
         (tmp_path / name).chmod(0o755)
     (tmp_path / "SITE/current").symlink_to("releases/new")
-    monkeypatch.setattr(module, "_SCRIPT", tmp_path / "machine.sh")
+    monkeypatch.setattr(module, "SCRIPT", script + _STUBS)
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv("SSH_CLIENT", "127.0.0.1 1 22")
     monkeypatch.setenv("PATH", f"{tmp_path}/bin:{os.environ['PATH']}")
@@ -63,7 +67,7 @@ def start(machine: Machine, *call: str, input_size: int = 0) -> subprocess.Popen
     """Begin a change, and leave its connection open."""
     command = machine.command(*module._RUN_SCRIPT)
     process = subprocess.Popen(command, 0, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
-    module._send(process, module._script("locked", "token", *call, input_size=input_size))
+    module._send(process, module._script(machine.layout, "locked", "token", *call, input_size=input_size))
     return process
 
 
@@ -103,7 +107,7 @@ def test_the_facts_are_decoded() -> None:
 
 @pytest.mark.parametrize("entry", ["b,::2", "b,::2,7,8", "b,::2,seven"])
 def test_a_damaged_retired_entry(entry: str) -> None:
-    with pytest.raises(DeployError, match=f"/etc/litefs-site/retired has the damaged entry '{entry}'"):
+    with pytest.raises(DeployError, match=f"/retired has the damaged entry '{entry}'"):
         Facts.parse(f"retired=a,::1,6 {entry}")
 
 
@@ -126,7 +130,8 @@ def test_an_upload_on_a_dead_connection_holds_no_lock(machine: Machine, site: Pa
 def test_no_step_gets_half_of_its_input(machine: Machine, site: Path) -> None:
     with start(machine, "write", f"{site}/upload", input_size=10) as upload:
         upload.communicate(b"half")
-    assert (upload.returncode, sorted(path.name for path in site.iterdir())) == (255, ["current", "generation"])
+    assert upload.returncode == 255
+    assert sorted(path.name for path in site.iterdir()) == ["current", "generation", "published"]
 
 
 @pytest.mark.slow
@@ -226,8 +231,9 @@ def test_apt_runs_only_for_a_missing_package(machine: Machine, site: Path, wante
     ]
     status = "".join(f"{each}\nVersion: 1\nArchitecture: all\nMaintainer: a\nDescription: a\n\n" for each in packages)
     stubs = f"export DPKG_ADMINDIR={root}; update_package_lists() {{ echo apt; }}; quietly() {{ :; }}; "
-    stubs += "sync_disks() { :; }"
-    write(root, {"status": status, "machine.sh": (root / "machine.sh").read_text() + stubs})
+    stubs += "sync_system() { :; }"
+    write(root, {"status": status})
+    module.SCRIPT += stubs
     assert ("apt" in machine.ask("install_packages", *wanted.split())) == is_missing
 
 
@@ -235,7 +241,8 @@ def test_the_node_gives_its_status_only_for_its_own_settings(machine: Machine, s
     """A function stands in for curl. tests/cluster/raft/test_status_socket.py has the real answer."""
     root = site.parent
     stubs = 'curl() { cat "$RUN/answer"; }; run() { echo "$4"; }'
-    write(root, {"machine.sh": (root / "machine.sh").read_text() + stubs, "RUN/answer": "the node"})
+    module.SCRIPT += stubs
+    write(root, {"RUN/answer": "the node"})
     write(site / "releases", {"old/fingerprint": "a", "new/fingerprint": "a", "changed/fingerprint": "b"})
     (root / "RUN/started").symlink_to(site / "releases/old")
     assert machine.ask("status", "new") == "litefs_status"
@@ -258,6 +265,82 @@ def test_the_result_of_the_trial_ends_with_the_lock(machine: Machine, site: Path
     wait_until(lambda: not marker.exists(), "the marker is removed")
 
 
+def test_the_facts_of_other_sites_have_no_secrets(machine: Machine, site: Path) -> None:
+    module.SCRIPT = module.SCRIPT.replace(f"CONFIG={site.parent}/CONFIG", f"CONFIG={site.parent}/CONFIGS/litefs-$1")
+    files = {"domains": "shop.test www.shop.test", "port": "20206", "secrets": "NODE=a\nSECRET_KEY=k", "off": ""}
+    write(site.parent / "CONFIGS/litefs-shop", files | {"environment": "# 1\nexport TOKEN=t"})
+    write(site.parent / "CONFIGS/litefs-machine", {"version": "1"})
+    ((name, shop),) = facts(machine).neighbours.items()
+    assert (name, shop.node, shop.domain, shop.port, shop.is_off) == ("shop", "a", "shop.test", 20206, True)
+    assert (shop.secret_key, shop.environment.variables, machine.facts.node) == ("", {}, "")
+
+
+def test_a_link_of_the_site_adds_no_fact(machine: Machine, site: Path) -> None:
+    (site.parent / "RUN").mkdir()
+    (site.parent / "RUN/started").symlink_to("a\nnext_secret=x")
+    assert facts(machine).next_secret == ""
+
+
+def test_the_shared_files_of_a_later_version_stay(machine: Machine, site: Path) -> None:
+    file = write(site.parent / "SHARED", {"version": "2", "script": "later"}) / "script"
+    machine.change("exclusively", "update_shared", "-", str(file), data=b"own")
+    assert file.read_text() == "later"
+    write(file.parent, {"version": "1"})
+    machine.change("exclusively", "update_shared", "-", str(file), data=b"own")
+    assert file.read_text() == "own\n"
+
+
+@pytest.mark.parametrize(
+    ("name", "present", "is_replaced"), [("site", 1, True), ("site", 2, False), ("shop", 0, True), ("shop", 1, False)]
+)
+def test_the_shared_caddyfile(machine: Machine, site: Path, name: str, present: int, is_replaced: bool) -> None:
+    own = render(None, "shared.Caddyfile", {})
+    files = [f"web1/{name}Caddyfile" for name in ("", "options.", "proxies.", "routes.", "public.")]
+    write(site / "releases/a", {"shared.Caddyfile": own, **dict.fromkeys(files, "new")})
+    caddy = write(site.parent / "caddy", {"Caddyfile": f"# Written by litefs_deploy, version {present} of"})
+    module.SCRIPT += f'choose_site {name}; node_name() {{ echo web1; }}; write() {{ cat > "$1"; }}'
+    machine.change("place_caddyfiles", "a", str(caddy), str(site / "marker"))
+    assert ((caddy / "Caddyfile").read_text() == own) == is_replaced
+
+
+@pytest.mark.parametrize("has_neighbour", [True, False])
+def test_a_refused_reload_does_not_stop_the_other_sites(machine: Machine, site: Path, has_neighbour: bool) -> None:
+    loaded = {"Caddyfile": "shared\n", "nodes.Caddyfile": "old\n"}
+    loaded |= {"nodes-shop.Caddyfile": "shop\n"} if has_neighbour else {}
+    caddy = write(site.parent / "caddy", loaded)
+    module.SCRIPT = module.SCRIPT.replace("/etc/caddy", str(caddy)).replace("-S /var/lib/caddy/admin.socket", "-e /")
+    module.SCRIPT += f"""
+        delaying_visitors() {{ "$@"; }}; journalctl() {{ :; }}; write() {{ cat > "$1"; }}
+        systemctl() {{ echo "$1" >> {site}/calls; [ "$1" != reload ] || ! grep -qr wrong {caddy}; }}
+    """
+    write(site.parent, {"CONFIG/caddy_changed": ""})
+    machine.change("exclusively", "reload_caddy")
+    write(site.parent, {"CONFIG/caddy_changed": "", "caddy/nodes.Caddyfile": "new", "caddy/public.Caddyfile": "wrong"})
+    with pytest.raises(DeployError, match="Caddy has refused") if has_neighbour else ExitStack():
+        machine.change("exclusively", "reload_caddy")
+    assert ("restart" in (site / "calls").read_text(), read(caddy) == loaded) == (not has_neighbour, has_neighbour)
+
+
+def test_outdated_needs_set_no_limits(machine: Machine, site: Path) -> None:
+    write(site.parent / "CONFIGS", {"litefs-shop/domains": "", "litefs-shop/need": "5", "litefs-blog/domains": ""})
+    module.SCRIPT += f'systemctl() {{ [ "$1" = revert ] || echo "$@" >> {site}/calls; }}'
+    for needs, limit in (("shop=5", 1), ("blog=0 shop=5", 2)):
+        machine.change("exclusively", "limit_slices", needs, f"a.slice=5,{limit}")
+    assert re.findall(r"a.slice MemoryMin=5 MemoryMax=(\d+)", (site / "calls").read_text()) == ["2"]
+
+
+def test_the_requests_between_two_times(machine: Machine, site: Path) -> None:
+    def seconds(*limits: str) -> list[float]:
+        return [json.loads(line)["ts"] - 1800000000 for line in machine.ask("recent_requests", *limits).splitlines()]
+
+    lines = [f'{{"level":"info","ts":{1800000000 + second}.5,"a":1}}\n' for second in range(6)]
+    write(site, {"a-2027-01-15-size.log": "".join(lines[:3]), "a.log": "".join(lines[3:]), "ab.log": lines[5]})
+    module.SCRIPT += f'REQUEST_LOG={site}/a.log; as_caddy() {{ "$@"; }}'
+    assert seconds("0", "", "4") == [2.5, 3.5, 4.5, 5.5]
+    assert seconds("1800000001", "1800000004.499999", "9") == [1.5, 2.5, 3.5]
+    assert seconds("0", "1800000001.500999", "1") == [1.5]
+
+
 def test_a_call_reads_its_script_in_large_parts(machine: Machine) -> None:
     counts = machine.ask("eval", "grep syscr /proc/$$/io # é")
     assert int(counts.split()[1]) < 2000
@@ -267,9 +350,7 @@ def test_the_release_checks_its_own_workers(machine: Machine, site: Path) -> Non
     require_program("/usr/bin/python3")
     release = write(site / "releases/new", {"release.json": '{"workers": []}'})
     (release / own_package.WHEEL_NAME).write_bytes(own_package.make_wheel())
-    write(site.parent, {"machine.sh": (site.parent / "machine.sh").read_text() + f"PATH={site.parent}/bin:$PATH"})
-    write(site.parent, {"bin/journalctl": "#!/bin/sh"})
-    (site.parent / "bin/journalctl").chmod(0o755)
+    (site.parent / "RUN").mkdir()
     assert machine.ask("check_workers", "new") == "[]"
 
 

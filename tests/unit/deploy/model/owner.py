@@ -14,7 +14,7 @@ from typing import IO, Any
 
 import pytest
 
-from litefs_django.deploy.commands import dispatch, interruption, shipping, status
+from litefs_django.deploy.commands import dispatch, interruption, sending_secrets, shipping, status
 from litefs_django.deploy.commands.deployment import Deployment
 from litefs_django.deploy.common.configuration import DeploySettings
 from litefs_django.deploy.common.fix import Fix
@@ -37,7 +37,8 @@ class _SettingsFile:
 
     def load(self, checkout: object = None) -> tuple[DeploySettings, None]:
         found = eval(self.text.partition("=")[2])
-        return DeploySettings(domains=[DOMAIN], machines=found["MACHINES"], witnesses=found["WITNESSES"]), None
+        machines, witnesses = found["MACHINES"], found["WITNESSES"]
+        return DeploySettings(domains=[DOMAIN], machines=machines, witnesses=witnesses, **Owner.settings), None
 
 
 class _AtOnce:
@@ -69,6 +70,7 @@ class Owner:
 
     world: World
     accepts_data_loss = True
+    settings: dict[str, Any] = {}  # further ones; patch the class
     verbosity = 0
     now = 0  # a Unix time
     commit = ""  # of the checkout; by default, each version of the code has one
@@ -90,6 +92,8 @@ class Owner:
         monkeypatch.setattr("litefs_django.deploy.commands.key_copy.needs_copy", lambda *arguments, **options: False)
         for module in (cluster, status):
             monkeypatch.setattr(module, "wait", lambda futures, **options: None)
+        monkeypatch.setattr(sending_secrets, "exists", lambda path: True)
+        monkeypatch.setattr(sending_secrets, "_read_file", lambda *arguments: dict(self.world.variables))
         monkeypatch.setattr(health, "visit_site", lambda *arguments, **options: health.Report([], []))
         monkeypatch.setattr(Machine, "install_site_files", lambda machine: None)
         monkeypatch.setattr(preflight, "check_firewalls", lambda cluster: None)
@@ -101,6 +105,9 @@ class Owner:
         monkeypatch.setattr(Machine, "call", lambda *arguments, **options: self._call(*arguments, **options))
 
     def _lock(self, machine: Machine, token: str) -> None:
+        if self.settings.get("site", "site") != machine.layout.NAME:
+            self._call(machine, "hold_lock")
+            return
         if not self.world.disks[machine.name].is_on:
             raise Unreachable(f"{machine.name} is unreachable")
         self.world.disks[machine.name].is_locked, machine._token = True, token
@@ -109,6 +116,8 @@ class Owner:
         self, machine: Machine, function: str, *words: str, output: IO[bytes] | None = None, **options: Any
     ) -> bytes:
         try:
+            if self.settings.get("site", "site") != machine.layout.NAME:
+                return self.world.call_neighbour(machine.name, function, words).encode()
             result = self.world.call(machine.name, function, words, options.get("data", b""))
         except Died:
             raise Unreachable(f"{machine.name} is unreachable") from None
@@ -171,6 +180,7 @@ class Owner:
         deployment.cluster.connect(stack)
         preflight.check_machines(deployment.cluster)
         site = SimpleNamespace(project=Path(), extras=[], has_database_cache=False, node_settings={})
+        vars(site).update(environment=dict(self.world.variables), memory=lambda *arguments: 0)
         builder = SimpleNamespace(site=site, write=lambda *arguments: pack(code, self.world.checkout))
         builder.find_commit = lambda: Commit(self.commit or code.lower() * 40)
         deployment.loaded = SimpleNamespace(values={"LITEFS": {}})

@@ -159,7 +159,7 @@ def test_advised_commands_keep_the_deployment(owner: Owner, monkeypatch: pytest.
     monkeypatch.setattr(Console, "options", ["--deployment=staging"], raising=False)
     cases = [
         (World(3), "stop web2", "restart web2"),
-        (World(1), "remove web1", "download"),
+        (World(1), "remove web1", "uninstall"),
         (World(3), "remove web3", "manage litefs_members --add NODE"),
         (reinstall(World(3), "web2"), "status", "replace web2"),
         (reinstall(World(3), "web2"), "N", "replace web2"),

@@ -1,11 +1,9 @@
 """Which machine keeps a copy, and how a restore gets it. test_interruptions.py interrupts such a restore."""
 
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
-from litefs_django.deploy.commands.restoring import Restore
 from litefs_django.deploy.common.kept_copy import BEFORE_MIGRATION
 from tests.support.messages import MAY_LACK_WRITES
 from tests.unit.deploy.model.owner import Owner
@@ -123,12 +121,3 @@ def test_damaged_present_data_does_not_stop_a_restore(owner: Owner) -> None:
     assert code == 0
     assert "the present data cannot be kept as a copy" in output
     assert "To undo" not in output
-
-
-def test_a_release_without_the_task_is_refused_before_any_change(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
-    world = prepare(owner, 3, "B")
-    install = Restore._install
-    monkeypatch.setattr(Restore, "_install", lambda *args: replace(install(*args), can_pause=False))
-    code, output = owner.run(world, RESTORE_COPY)
-    assert (code, world.restored) == (1, set())
-    assert "Deploy the same code once with this version" in output

@@ -36,6 +36,7 @@ SCENARIOS = {
     "restore of a copy": (3, ["B"], RESTORE_COPY, ["C", "rollback"]),
     "restore of a copy on one machine": (1, ["B"], RESTORE_COPY, ["C"]),
     "restore of a copy with a witness": (2, ["B"], RESTORE_COPY, []),
+    "new variables": (3, [], "send-secrets", ["N", "rollback"]),
     "download": (3, [], "download", []),
     "shrink": (3, [], "shrink", ["N"]),
     "update": (3, [], "upgrade-os", ["N"]),
@@ -92,6 +93,8 @@ def find_wrongs(owner: Owner, scenario: str) -> tuple[int, dict[str, set[str]]]:
     """Return the number of points and faults, and what goes wrong at them."""
     count, before, command, others = SCENARIOS[scenario]
     start = prepare(owner, count, *before)
+    if command == "send-secrets":
+        start.variables = {"TOKEN": "hunter2"}
     owner.run(end := copy(start), command)
     found, seen = {}, {}
     for where, world, code in interrupted(owner, start, command):
@@ -237,7 +240,7 @@ def test_a_rollback_goes_to_the_last_release_that_has_served(owner: Owner) -> No
         assert {code_of(disk.previous) for disk in world.disks.values()} == {"N" if served == {"N"} else "A"}, where
 
 
-def test_an_intent_does_not_outlast_a_deploy_of_an_earlier_version(owner: Owner) -> None:
+def test_an_intent_does_not_outlast_a_later_switch(owner: Owner) -> None:
     world = next(world for where, world, _ in interrupted(owner, World(3), "N") if "web2 configure" in where)
     assert advice(owner, world) == ""
     for disk in world.disks.values():

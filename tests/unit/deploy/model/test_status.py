@@ -12,11 +12,11 @@ from unittest.mock import Mock
 
 import pytest
 
-from litefs_django.deploy import layout
 from litefs_django.deploy.commands import status
 from litefs_django.deploy.common.kept_copy import BEFORE_MIGRATION, DAILY
 from litefs_django.deploy.machines import health
 from litefs_django.deploy.machines.machine import Machine
+from litefs_django.deploy.this_site import here
 from litefs_django.health.rules import Rule
 from litefs_django.system.threads import run_in_thread
 from tests.unit.deploy.model.owner import Owner
@@ -289,7 +289,7 @@ def test_the_last_failure_of_a_node(owner: Owner, monkeypatch: pytest.MonkeyPatc
     answer = World.answer
 
     def answer_with_failure(world: World, name: str, function: str, words: tuple[str, ...]) -> str | bytes:
-        if words[-1:] != (str(layout.LAST_FAILURE),):
+        if words[-1:] != (str(here.LAST_FAILURE),):
             return answer(world, name, function, words)
         asked.append(name)
         return "86400\nThe restore failed."

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from litefs_django.deploy.layout import RESULT
-from litefs_django.deploy.machines.machine import MANAGE, Machine
+from litefs_django.deploy.machines.machine import Machine
 from tests.unit.deploy.model.owner import Owner
 from tests.unit.deploy.model.test_advice import reinstall
 from tests.unit.deploy.model.test_interruptions import RESTORE, lose_the_majority, prepare
@@ -26,8 +26,8 @@ def programs(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, ...]]:
     started = []
 
     def run(machine: Machine, *remote: str, output: object) -> int:
-        assert remote[: len(MANAGE)] == MANAGE
-        started.append((machine.name, *remote[len(MANAGE) :]))
+        assert remote[:3] == ("/srv/litefs-site/current/run", "python", "manage.py")
+        started.append((machine.name, *remote[3:]))
         return 3
 
     monkeypatch.setattr("sys.stdin", io.StringIO())

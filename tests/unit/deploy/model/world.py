@@ -3,6 +3,7 @@
 Replication takes no time, and a majority elects a primary at once.
 """
 
+import base64
 import io
 import json
 import tarfile
@@ -13,7 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from litefs_django.deploy.common.kept_copy import BEFORE_MIGRATION, BEFORE_RESTORE, CopiedFile, KeptCopy
-from litefs_django.deploy.layout import HOST_SUFFIX, MACHINE_FORMAT, OLDEST_MACHINE_FORMAT, RESULT
+from litefs_django.deploy.layout import HOST_DOMAIN, MACHINE_FORMAT, OLDEST_MACHINE_FORMAT, RESULT
+from litefs_django.deploy.machines.environment import Environment
 from litefs_django.deploy.packing.release import Release
 from litefs_django.litefs.install import binary
 
@@ -24,7 +26,7 @@ WITH_READS = {"B", "Z"}
 # Changes that have no effect on a node.
 _UNNOTICED = {"check_configuration", "claim", "clean", "configure", "configure_public"}
 _UNNOTICED |= {"hold_workers", "install_release", "site_files", "start_reader", "store_intent"}
-_UNNOTICED |= {"receive_copy"}
+_UNNOTICED |= {"receive_copy", "try_environment", "use_environment", "write_environment"}
 _NEW_TASKS = {"check_undo", "database_files", "is_migrated", "read_state", "rehearse_exported"}  # format 10 lacks them
 _TIME_ZONE = {"time_zone": "Asia/Tokyo"}
 _ARCHIVES: dict[str, bytes] = {}
@@ -59,7 +61,8 @@ def settings_text(names: tuple[str, ...]) -> str:
 def pack(code: str, names: tuple[str, ...]) -> Release:
     id = code + "".join(name[-1] for name in names if not is_witness(name))
     fields: dict[str, Any] = {"venv": code, "packages": [], "workers": [], "domain": DOMAIN, "check_path": "/"}
-    release, archive = Release(id=id, fingerprint=id, nodes=sorted(names), can_pause=True, **fields), io.BytesIO()
+    fields["variables"] = ["TOKEN"]
+    release, archive = Release(id=id, fingerprint=id, nodes=sorted(names), **fields), io.BytesIO()
     with tarfile.open(fileobj=archive, mode="w") as tar:
         files = {"release.json": json.dumps(asdict(release)), "site/litefs_settings.py": settings_text(names)}
         for name, text in files.items():
@@ -109,6 +112,11 @@ class Disk:
     secret: str = "old"
     used_secret: str = "old"
     next_secret: str = ""
+    environment: Environment = Environment({"TOKEN": "hunter1"}, serial=1)  # noqa: RUF009
+    started_with: Environment = environment  # that of litefs_run
+    served_with: Environment = environment  # that of the server
+    is_off: bool = False
+    is_deleted: bool = False
     is_updated: bool = False
     has_timers: bool = True  # False while those of another release than the running one are installed
     boot: int = 0
@@ -118,6 +126,7 @@ class Disk:
     is_on: bool = True
     is_locked: bool = False
     is_held: bool = False
+    candidate: Environment | None = None
     follows: tuple[str, ...] = ()
 
 
@@ -130,14 +139,16 @@ class World:
         if count == 2:
             self.names += ("witness3",)
         a, z = (pack(code, self.names).id for code in "AZ")
-        hosts = " ".join(f"{address(name)} {name}{HOST_SUFFIX}" for name in self.names)
+        hosts = " ".join(f"{address(name)} {name}.{HOST_DOMAIN}" for name in self.names)
         self.disks = {name: Disk(a, z, {a, z}, a, a, a, hosts) for name in self.names}
         self.checkout = self.names  # the machines in the owner's settings
         self.members = set(self.names)
         self.primary = "web1"
         self.applied: list[str] = []
         self.restored: set[str] = set()  # the databases with data from the backup
-        self.environments: dict[str, str] = {}  # the script of each version of the code
+        self.variables = {"TOKEN": "hunter1"}  # in the owner's file; the values "bad" and "worse" break the site
+        self.keys: dict[str, str] = {}  # of the versions of the code whose settings have their own SECRET_KEY
+        self.more_facts: dict[str, str] = {}  # lines, by machine
         self.formats: dict[str, int] = {}  # of the versions of the code that have an earlier one
         self.failing_task = ""
         self.results: dict[str, dict[str, object]] = {}  # fields that replace those in the result of a task
@@ -176,7 +187,8 @@ class World:
             return "outdated"
         if not set(MIGRATIONS[code_of(disk.current)]) <= set(self.applied):
             return "starting"
-        return "failed" if code_of(disk.current) in "FG" else "serving"
+        is_broken = code_of(disk.current) in "FG" or "worse" in disk.served_with.variables.values()
+        return "failed" if is_broken else "serving"
 
     def peers(self, name: str) -> list[str]:
         """Return the nodes that this one is connected to, and itself."""
@@ -224,7 +236,7 @@ class World:
         self.fault_at = -1
         for disk in self.disks.values():
             if disk.is_locked:
-                disk.is_locked, disk.is_held, disk.temporary = False, False, set()
+                disk.is_locked, disk.is_held, disk.temporary, disk.candidate = False, False, set(), None
         self.settle()
 
     def cut_power(self, name: str) -> None:
@@ -282,13 +294,15 @@ class World:
             if words[0] not in _UNNOTICED:
                 self.settle()
 
+    def call_neighbour(self, name: str, function: str, words: tuple[str, ...]) -> str:
+        """A test replaces this, if `more_facts` has another site."""
+        raise NotImplementedError
+
     def answer(self, name: str, function: str, words: tuple[str, ...]) -> str | bytes:
         state = self.server(name)
         match function:
             case "facts":
                 return self.facts(name)
-            case "release_file" if words[1] == "environment":
-                return self.environments.get(code_of(words[0]), "")
             case "release_file":
                 return json.dumps(manifest(words[0])) if words[1] == "release.json" else _ARCHIVES[words[0]]
             case "await_server":
@@ -299,7 +313,7 @@ class World:
             case "failing_ports":
                 return "\n".join(f"{it} blocked" for it in words if not self.runs(f"web{it.partition('/')[0][-1]}"))
             case "run":
-                return RESULT + json.dumps(["k"])
+                return self.keys_of(words[0], self.disks[name].environment)
             case "list_copies":
                 return "\n".join(self.disks[name].copies)
             case "status":
@@ -311,6 +325,9 @@ class World:
         has_caddyfile = any(word.endswith("/Caddyfile") and "/web" in word for word in words)
         constants["content"] = "a Caddyfile" if has_caddyfile else ""
         return "1" if function.startswith("size_of") else constants.get(function, "")
+
+    def keys_of(self, release: str, environment: Environment) -> str:
+        return RESULT + json.dumps([self.keys.get(code_of(release)) or environment.variables.get("SECRET_KEY", "k")])
 
     def status_of(self, name: str, path: str) -> str:
         if self.server(name) != "serving" or not self.primary:
@@ -334,12 +351,17 @@ class World:
             "formats": " ".join(f"{id}:{self.format(id)}" for id in sorted(disk.releases)),
             "reads": "yes" if self.has_reads(name) else "",
             "certificates": "yes",
+            "environment": base64.b64encode(disk.environment.as_script()).decode(),
+            "old_variables": "yes" if disk.started_with.serial != disk.environment.serial else "",
+            "off": "yes" if disk.is_off else "",
             "is_locked": "yes" if disk.is_locked else "",
             "fingerprint": disk.started and manifest(disk.started)["fingerprint"],
             "service": "active" if disk.started else "inactive",
             "server": state and f"{state} {disk.current} {disk.generation}",
         }
-        return "\n".join(f"{key}={value}" for key, value in found.items())
+        if disk.is_deleted:
+            found = {key: found[key] for key in ("os", "os_family", "systemd", "fuse", "architecture")}
+        return "\n".join([*(f"{key}={value}" for key, value in found.items()), self.more_facts.get(name, "")])
 
     def status(self, name: str) -> dict[str, Any]:
         if not (peers := self.peers(name)):
@@ -361,7 +383,7 @@ class World:
     def switch(self, disk: Disk, id: str, previous: str, generation: str, *, publishes: bool = False) -> None:
         disk.current, disk.previous = id, previous
         if generation:
-            disk.generation, disk.unswitched = int(generation), ""
+            disk.generation, disk.unswitched, disk.served_with = int(generation), "", disk.environment
             if MIGRATIONS[code_of(id)] == self.applied and len(self.restored) != 1:
                 self.is_unsettled = False
         if publishes:
@@ -369,6 +391,7 @@ class World:
 
     def restart(self, disk: Disk) -> None:
         disk.started, disk.used_secret = disk.current, disk.secret
+        disk.started_with = disk.served_with = disk.environment
 
     def change(self, name: str, words: tuple[str, ...], data: bytes | Path) -> str | None:  # noqa: C901
         disk, (function, *arguments) = self.disks[name], words
@@ -413,7 +436,16 @@ class World:
                     _ARCHIVES[arguments[0]] = data.read_bytes()
                 disk.releases.add(arguments[0])
             case "claim":
-                disk.hosts, disk.retired = arguments[1].replace("\n", " "), "".join(arguments[2:])
+                disk.hosts, disk.retired = arguments[2].replace("\n", " "), arguments[3]
+            case "try_environment":
+                disk.candidate = Environment.parse(data.decode())
+            case "use_environment" | "write_environment":
+                disk.environment = Environment.parse(data.decode())
+                disk.candidate = disk.candidate if function == "write_environment" else None
+            case "uninstall":
+                disk.is_off, disk.started, disk.configured, disk.public = True, "", "", ""
+            case "delete_site":
+                disk.is_deleted = True
             case "move_data" if self.primary in ("", name) and not any(map(self.runs, set(self.names) - {name})):
                 self.wrongs.add("the only running copy of the data is moved aside")
             case "receive_copy":
@@ -452,6 +484,7 @@ class World:
         }
         if function in changes:
             setattr(disk, *changes[function])
+        disk.is_off &= function != "configure"
         if function == "configure" or function.endswith("start_timers"):
             disk.has_timers = disk.configured == disk.current and (disk.has_timers or function != "configure")
 
@@ -468,6 +501,11 @@ class World:
         task = command[-1].removeprefix("--task=")
         self.check_run(name, release, task, uses_mount=command[0] != "env" and task != "known_migrations")
         migrations = MIGRATIONS[code_of(release)]
+        environment = self.disks[name].candidate or self.disks[name].environment
+        if task == "trial" and "bad" in environment.variables.values():
+            raise Failed("The server does not start.")
+        if task.endswith(".secret_keys"):
+            return self.keys_of(release, environment)
         if command[0] == "env" and task == "plan_way_back":
             return RESULT + json.dumps({"names": migrations if self.is_backup_half_migrated else [], "obstacles": []})
         if command[0] == "env" and task not in ("database_files", "rehearse_exported", "keep_exported"):
@@ -542,6 +580,7 @@ class World:
             "trial": {
                 "flaws": {},
                 "is_migrated": not pending,
+                "has_alerts": None,
                 "has_later_migrations": set(self.applied) - set(migrations) > set(),
             },
         }.get(task)
@@ -572,4 +611,5 @@ class World:
         releases = [(it.current, code_of(it.previous), it.configured, it.public, it.has_timers) for it in disks]
         nodes = [(self.server(name), self.disks[name].started if is_complete else "") for name in names]
         systems = [(it.used_secret == "old", it.next_secret, it.is_updated) for it in disks]
-        return self.applied, sorted(self.restored), sorted(self.members), releases, nodes, systems
+        variables = [(it.environment.variables, it.served_with.variables) for it in disks]
+        return self.applied, sorted(self.restored), sorted(self.members), releases, nodes, systems, variables

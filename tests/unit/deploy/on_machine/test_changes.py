@@ -20,12 +20,13 @@ from tests.support.machine import wait_until
 
 WORKERS = """
 from pathlib import Path
-from litefs_django.deploy import layout
+from litefs_django.deploy.this_site import here
 from litefs_django.deploy.on_machine import changes, workers
 for name in ("CURRENT", "SERVER_STATUS", "HOLD_WORKERS", "WORKERS_LOCK", "EXITING_WORKERS"):
-    setattr(layout, name, Path(name).absolute())
+    setattr(here, name, Path(name).absolute())
 changes._LONGEST_SLEEP = changes._POLL_INTERVAL = 3600
 workers._RESTART_DELAY = 0.01
+workers.to_journal = lambda label: []
 workers.time.sleep = lambda seconds: None  # a loop that polls would never sleep
 workers.main()
 """

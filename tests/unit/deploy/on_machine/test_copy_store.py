@@ -13,19 +13,20 @@ from litefs_django.deploy.common.kept_copy import BEFORE_MIGRATION, DAILY, MANIF
 from litefs_django.deploy.errors import DeployError
 from litefs_django.deploy.on_machine import daily_copy
 from litefs_django.deploy.on_machine.copy_store import CopyStore
+from litefs_django.deploy.this_site import here
 
 
 @pytest.fixture
 def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     """A disk of 1,000 bytes, of which the node wants 100 to be free. `other` is used by other files."""
-    for name, value in vars(layout).items():
+    for name, value in vars(here).items():
         if isinstance(value, Path):
-            monkeypatch.setattr(layout, name, tmp_path / name)
+            monkeypatch.setattr(here, name, tmp_path / name)
     monkeypatch.setattr(layout, "SPARE_SPACE", 0)
     disk = SimpleNamespace(other=0)
 
     def usage(path: Path) -> SimpleNamespace:
-        copied = sum(file.stat().st_size for file in layout.COPIES.rglob("db"))
+        copied = sum(file.stat().st_size for file in here.COPIES.rglob("db"))
         return SimpleNamespace(total=1000, free=1000 - disk.other - copied)
 
     monkeypatch.setattr("shutil.disk_usage", usage)
@@ -53,7 +54,7 @@ def test_seven_of_each_kind_stay() -> None:
     for second in range(1, 10):
         add(second)
     assert seconds() == [0, *range(3, 10)]
-    assert layout.COPIES.stat().st_mode & 0o777 == 0o700
+    assert here.COPIES.stat().st_mode & 0o777 == 0o700
 
 
 def test_the_budget() -> None:
@@ -91,7 +92,7 @@ def test_old_copies_leave_the_space_for_a_restore(disk: SimpleNamespace) -> None
 
 def test_an_unfinished_restore_keeps_its_source() -> None:
     source = add(0, 100)
-    layout.INTENT.write_text(Intent(action="restore", target="a", moment=source.name).as_json())
+    here.INTENT.write_text(Intent(action="restore", target="a", moment=source.name).as_json())
     add(1, 100)
     add(2, 100)
     assert seconds() == [0, 2]
@@ -107,33 +108,33 @@ def test_a_copy_replaces_another_and_displaces_none(second: int) -> None:
         copy = store.replace(old, second, {"db": 2})
     assert seconds() == [*range(6), second]
     assert store.find(copy.name) == copy
-    assert (layout.COPIES / copy.name / "db").read_text() == "later"
+    assert (here.COPIES / copy.name / "db").read_text() == "later"
 
 
 def test_only_a_complete_copy_counts() -> None:
-    (layout.COPIES / ".pending").mkdir(parents=True)
+    (here.COPIES / ".pending").mkdir(parents=True)
     CopyStore().incomplete.mkdir()
     assert seconds() == []
     copy = add(1)
-    assert sorted(os.listdir(layout.COPIES)) == [".lock", copy.name]
+    assert sorted(os.listdir(here.COPIES)) == [".lock", copy.name]
 
 
 def test_a_damaged_copy_is_refused(tmp_path: Path) -> None:
     copy = add(0)
-    (layout.COPIES / copy.name / "db").write_text("y")
+    (here.COPIES / copy.name / "db").write_text("y")
     with pytest.raises(DeployError, match="db has the wrong checksum"):
         CopyStore().extract(copy, tmp_path)
-    (layout.COPIES / copy.name / MANIFEST).write_bytes(b"\xff{")
-    (layout.COPIES / "notes.txt").touch()
+    (here.COPIES / copy.name / MANIFEST).write_bytes(b"\xff{")
+    (here.COPIES / "notes.txt").touch()
     assert seconds() == []
 
 
 def install_task(script: str) -> None:
-    layout.RUN.mkdir(exist_ok=True)
-    layout.CURRENT.mkdir(exist_ok=True)
-    layout.SERVER_STATUS.write_text("serving a 1")
-    (layout.CURRENT / "run").write_text(f"#!/bin/sh\necho >> {layout.CURRENT}/runs\n{script}")
-    (layout.CURRENT / "run").chmod(0o700)
+    here.RUN.mkdir(exist_ok=True)
+    here.CURRENT.mkdir(exist_ok=True)
+    here.SERVER_STATUS.write_text("serving a 1")
+    (here.CURRENT / "run").write_text(f"#!/bin/sh\necho >> {here.CURRENT}/runs\n{script}")
+    (here.CURRENT / "run").chmod(0o700)
 
 
 @pytest.fixture
@@ -170,20 +171,20 @@ def test_repeated_failures_are_reported_until_there_is_a_copy() -> None:
 )
 def test_when_a_copy_is_due(hours: int, state: str, has_backup: bool, runs: bool) -> None:
     install_task("")
-    layout.SERVER_STATUS.write_text(f"{state} a 1")
+    here.SERVER_STATUS.write_text(f"{state} a 1")
     add(int(time.time()) - hours * 3600)
     daily_copy.DailyCopy("web1", has_backup=has_backup).step()
-    assert (layout.CURRENT / "runs").exists() == runs
+    assert (here.CURRENT / "runs").exists() == runs
 
 
 @pytest.mark.usefixtures("without_delays")
 def test_a_copy_gives_way_to_a_deploy_and_does_not_hang(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(daily_copy, "_REPORTED_FAILURES", 1)
-    install_task(f"touch {layout.LOCK_TOKEN}; exec sleep 1000")
+    install_task(f"touch {here.LOCK_TOKEN}; exec sleep 1000")
     daily = daily_copy.DailyCopy("web1", has_backup=False)
     daily.step()
     assert daily.problems() == []
-    layout.LOCK_TOKEN.unlink()
+    here.LOCK_TOKEN.unlink()
     install_task("exec sleep 1000")
     monkeypatch.setattr(daily_copy, "_TIMEOUT", 0)
     daily.step()

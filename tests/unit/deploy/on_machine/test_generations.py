@@ -4,8 +4,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from litefs_django.deploy import layout
 from litefs_django.deploy.on_machine import orders
+from litefs_django.deploy.this_site import here
 from tests.support.local_server import LocalServer
 
 
@@ -16,7 +16,7 @@ def test_only_news_wake_the_server(tmp_path: Path, monkeypatch: pytest.MonkeyPat
         def do_GET(self) -> None:
             self.wfile.write(b"HTTP/1.0 200 OK\r\n\r\n" + answers.pop(0))
 
-    monkeypatch.setattr(layout, "NEWEST_GENERATION", tmp_path / "newest")
+    monkeypatch.setattr(here, "NEWEST_GENERATION", tmp_path / "newest")
     monkeypatch.setattr(orders, "_TIMEOUT", 30)
     seen: list[tuple[bool, int]] = []
     with LocalServer(Handler) as server:
@@ -43,7 +43,7 @@ def test_only_news_wake_the_server(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 def test_no_machine_answers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, role: str, primary: str | None, synced: bool, is_known: bool
 ) -> None:
-    monkeypatch.setattr(layout, "NEWEST_GENERATION", tmp_path / "newest")
+    monkeypatch.setattr(here, "NEWEST_GENERATION", tmp_path / "newest")
     monkeypatch.setattr(orders, "ask", Mock(return_value={"role": role, "primary": primary, "synced": synced}))
     monkeypatch.setattr(orders.Peers, "_ask", lambda self, name: False)
     peers = orders.Peers(Mock(others=["b"], applications={"b": "http://127.0.0.1:1"}), lambda: None)

@@ -5,8 +5,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from litefs_django.deploy import layout
 from litefs_django.deploy.on_machine.orders import ReaderSource, read_order
+from litefs_django.deploy.this_site import here
 
 
 @pytest.mark.parametrize(
@@ -25,9 +25,9 @@ def test_the_reader_of_a_hold(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str, newest: int, expected: ReaderSource
 ) -> None:
     for name in ("CURRENT", "GENERATION", "HOLD_READER", "HOLD_REQUESTS"):
-        monkeypatch.setattr(layout, name, tmp_path / name)
-    layout.GENERATION.write_text("1\n")
-    layout.HOLD_REQUESTS.touch()
-    layout.HOLD_READER.write_text(f"{text}\n")
+        monkeypatch.setattr(here, name, tmp_path / name)
+    here.GENERATION.write_text("1\n")
+    here.HOLD_REQUESTS.touch()
+    here.HOLD_READER.write_text(f"{text}\n")
     order = read_order(Mock(is_known=True, newest=newest))
     assert (order.state, order.reader) == ("held", expected)

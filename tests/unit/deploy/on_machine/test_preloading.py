@@ -19,6 +19,7 @@ from litefs_django.deploy.on_machine import preloading, server
 from litefs_django.deploy.on_machine.orders import ReaderSource
 from litefs_django.deploy.on_machine.preloading import Preloaded, has_memory_for
 from litefs_django.deploy.pausing import Point
+from litefs_django.deploy.this_site import here
 from tests.support.machine import wait_until
 
 SITE = """
@@ -67,7 +68,7 @@ class Site:
 
 @pytest.fixture
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
-    monkeypatch.setattr(layout, "RUN", tmp_path)
+    monkeypatch.setattr(here, "RUN", tmp_path)
     monkeypatch.chdir(tmp_path)
     site = Site(tmp_path)
     yield site
@@ -121,7 +122,7 @@ def test_memory(limit: str, fits: bool, tmp_path: Path, monkeypatch: pytest.Monk
     monkeypatch.setattr(preloading, "_CGROUP", tmp_path)
     if limit:
         (tmp_path / "memory.max").write_text(limit)
-        (tmp_path / "memory.current").write_text("1000")
+        (tmp_path / "memory.stat").write_text("anon 1000\nfile 0")
     assert has_memory_for(1, like=os.getpid()) == fits
     assert not has_memory_for(10**6, like=os.getpid())
 
@@ -130,17 +131,17 @@ class Hold:
     """A runner whose server has the release "old". Mocks stand in for its processes."""
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        for name, value in vars(layout).items():
+        for name, value in vars(here).items():
             if isinstance(value, Path):
-                monkeypatch.setattr(layout, name, directory / name)
+                monkeypatch.setattr(here, name, directory / name)
         for release in ("old", "new"):
             (directory / release).mkdir()
-            (directory / release / "release.json").write_text('{"can_pause": true}')
-        layout.CURRENT.symlink_to("old")
-        layout.RUN.mkdir()
-        layout.GENERATION.write_text("1")
-        layout.LOCK_TOKEN.touch()
-        layout.HOLD_PLAN.write_text('{"release": "new", "aliases": null}')
+            (directory / release / "release.json").write_text("{}")
+        here.CURRENT.symlink_to("old")
+        here.RUN.mkdir()
+        here.GENERATION.write_text("1")
+        here.LOCK_TOKEN.touch()
+        here.HOLD_PLAN.write_text('{"release": "new", "aliases": null}')
         self.preloaded: list[Mock] = []
         self.peers = Mock(newest=1)
         self.runner = server.ServerRunner(self.peers, Mock(), Mock(), Mock(), Mock(), Mock())
@@ -156,10 +157,10 @@ class Hold:
         return preloaded
 
     def start_reader(self, source: ReaderSource) -> str:
-        layout.HOLD_READER.write_text(source)
+        here.HOLD_READER.write_text(source)
         self.runner._order = self.runner._receive_order()
         self.runner._replace_reader()
-        return layout.READER_STATUS.read_text()
+        return here.READER_STATUS.read_text()
 
 
 @pytest.fixture
@@ -170,10 +171,8 @@ def hold(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Hold:
 @pytest.mark.parametrize(
     ("release", "manifest", "status", "preloaded"),
     [
-        ("new", {"can_pause": True}, "mount preloaded", ["new", "new", "old", "old"]),
-        ("new", {"can_pause": True, "shared": {"a": "a"}}, "mount preloaded", ["old", "old"]),
-        ("new", {}, "mount preloaded", ["old", "old"]),
-        ("old", {}, "mount serving", ["new", "new"]),
+        ("new", {}, "mount preloaded", ["new", "new", "old", "old"]),
+        ("new", {"shared": {"a": "a"}}, "mount preloaded", ["old", "old"]),
     ],
 )
 def test_the_releases_that_are_preloaded(
@@ -192,12 +191,12 @@ def test_only_a_site_with_reads_gets_a_reader(
     hold: Hold, tmp_path: Path, has_reads: bool, status: str, preloaded: list[str]
 ) -> None:
     """The running release decides, because the reader would have its code."""
-    layout.reads_marker(tmp_path / ("old" if has_reads else "new")).touch()
-    layout.HOLD_READER.write_text(ReaderSource.MOUNT)
+    here.reads_marker(tmp_path / ("old" if has_reads else "new")).touch()
+    here.HOLD_READER.write_text(ReaderSource.MOUNT)
     hold.runner._order = hold.runner._receive_order()
     hold.runner._server = Mock()
     hold.runner._announce_server()
-    assert layout.READER_STATUS.read_text() == status
+    assert here.READER_STATUS.read_text() == status
     assert (hold.runner._reader is not None) == has_reads
     assert [each.release.name for each in hold.preloaded] == preloaded
 
@@ -205,7 +204,7 @@ def test_only_a_site_with_reads_gets_a_reader(
 @pytest.mark.parametrize("fault", ["", "the task has died", "the task fails", "the deploy has gone on"])
 def test_a_reader_needs_its_copies(hold: Hold, fault: str) -> None:
     hold.start_reader(ReaderSource.MOUNT)
-    layout.HOLD_REQUESTS.touch()
+    here.HOLD_REQUESTS.touch()
     _, _, task, reader = hold.preloaded
     task.is_usable.return_value = fault != "the task has died"
     task.resume.return_value.returncode = int(fault == "the task fails")
@@ -215,19 +214,19 @@ def test_a_reader_needs_its_copies(hold: Hold, fault: str) -> None:
 
 
 def test_a_restarted_runner_starts_no_reader_on_empty_files(hold: Hold) -> None:
-    layout.READER_COPY.mkdir()
-    (layout.READER_COPY / layout.UNCOPIED).touch()
-    layout.HOLD_REQUESTS.touch()
+    here.READER_COPY.mkdir()
+    (here.READER_COPY / layout.UNCOPIED).touch()
+    here.HOLD_REQUESTS.touch()
     assert hold.start_reader(ReaderSource.COPY) == "copy failed"
 
 
 @pytest.mark.parametrize("is_pinned", [False, True])
 def test_the_end_of_the_lock_discards_all(hold: Hold, is_pinned: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     hold.start_reader(ReaderSource.MOUNT)
-    layout.LOCK_TOKEN.unlink()
-    layout.HOLD_READER.unlink()
+    here.LOCK_TOKEN.unlink()
+    here.HOLD_READER.unlink()
     if is_pinned:
-        layout.UNSWITCHED.touch()
+        here.UNSWITCHED.touch()
     hold.runner._server = Mock(poll=lambda: 0 if is_pinned else None)
     monkeypatch.setattr(hold.runner._changes, "wait", Mock(side_effect=InterruptedError))
     with suppress(InterruptedError):

@@ -24,6 +24,7 @@ from litefs_django.deploy.as_root import worker_check
 from litefs_django.deploy.on_machine import scheduled, server, workers
 from litefs_django.deploy.on_machine.orders import ServerState
 from litefs_django.deploy.on_machine.reporter import Reporter
+from litefs_django.deploy.this_site import here
 from litefs_django.supervisor.reports import Reports
 from tests.support.local_server import LocalServer
 from tests.support.requirements import require_program
@@ -38,12 +39,14 @@ def reports(tmp_path: Path) -> Iterator[Reports]:
 
 @pytest.fixture
 def reporter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Reporter:
-    for name, value in vars(layout).items():
+    for name, value in vars(here).items():
         if isinstance(value, Path):
-            monkeypatch.setattr(layout, name, tmp_path / name)
-    layout.CURRENT.mkdir()
+            monkeypatch.setattr(here, name, tmp_path / name)
+    for name in ("UNITS", "RUNNING_UNITS"):
+        monkeypatch.setattr(layout, name, tmp_path / name)
+    here.CURRENT.mkdir()
     manifest = {"domain": "a.test", "other_domains": ["b.test"], "schedule": {"unit": "clearsessions"}}
-    (layout.CURRENT / "release.json").write_text(json.dumps(manifest))
+    (here.CURRENT / "release.json").write_text(json.dumps(manifest))
     config = Mock(run_path=tmp_path)
     config.name = "web1"
     return Reporter(config, Mock(newest=5))
@@ -77,8 +80,8 @@ def test_a_report_is_repeated_until_it_arrives(reporter: Reporter, request: pyte
     ],
 )
 def test_unfinished(reporter: Reporter, reports: Reports, fields: dict[str, object], file: str, command: str) -> None:
-    layout.INTENT.write_text(json.dumps({"generation": 5, "target": "a"} | fields))
-    (getattr(layout, file) if file else layout.INTENT).touch()
+    here.INTENT.write_text(json.dumps({"generation": 5, "target": "a"} | fields))
+    (getattr(here, file) if file else here.INTENT).touch()
     reporter.report_server()
     found = [(problem.id, problem.hint.partition("manage.py ")[2]) for problem in reports.problems()]
     assert found == ([("unfinished", command)] if command else [])
@@ -86,7 +89,7 @@ def test_unfinished(reporter: Reporter, reports: Reports, fields: dict[str, obje
 
 def test_only_a_planned_start_is_a_hold(reporter: Reporter, reports: Reports, monkeypatch: pytest.MonkeyPatch) -> None:
     """Mocks stand in for the processes: the migrations fail once, and then the server dies once."""
-    layout.GENERATION.write_text("1")
+    here.GENERATION.write_text("1")
     runner, seen = server.ServerRunner(Mock(newest=1), reporter, Mock(), Mock(), Mock(), Mock()), []
 
     def migrate() -> bool:
@@ -115,9 +118,9 @@ def test_only_a_planned_start_is_a_hold(reporter: Reporter, reports: Reports, mo
     ],
 )
 def test_scheduled(reporter: Reporter, reports: Reports, unit: str, record: str, elsewhere: int, failure: str) -> None:
-    layout.SCHEDULED.mkdir()
-    (layout.SCHEDULED / unit).write_text(record)
-    os.utime(layout.SCHEDULED / unit, (60, 60))
+    here.SCHEDULED.mkdir()
+    (here.SCHEDULED / unit).write_text(record)
+    os.utime(here.SCHEDULED / unit, (60, 60))
     scheduled.forget_runs_before({unit: elsewhere})
     reporter.report_jobs()
     message = f'The scheduled command "clearsessions" failed on 1970-01-01 00:01 UTC ({failure}).'
@@ -143,7 +146,7 @@ def test_a_run_that_hangs(reporter: Reporter, reports: Reports, when: str, minut
 
 
 def test_exiting_worker(reporter: Reporter, reports: Reports, monkeypatch: pytest.MonkeyPatch) -> None:
-    exits, clock = workers.Exits(layout.CURRENT), Mock()
+    exits, clock = workers.Exits(here.CURRENT), Mock()
     for module in (workers, worker_check):
         monkeypatch.setattr(module, "time", clock)
     for now, command, fails in ((0, "a", 0), (1, "b", 0), (700, "a", 0), (702, "a", 1), (800, "b", 1), (830, "c", 0)):
@@ -151,7 +154,7 @@ def test_exiting_worker(reporter: Reporter, reports: Reports, monkeypatch: pytes
         exits.record(command, 1)
         reporter.report_jobs()
         assert ids(reports) == (["worker-exits"] if fails else [])
-        assert not worker_check.read_exiting_workers(layout.EXITING_WORKERS, Path("next"))
+        assert not worker_check.read_exiting_workers(here.EXITING_WORKERS, Path("next"))
 
 
 @pytest.mark.parametrize("damage", [os.mkfifo, lambda path: path.symlink_to(path), lambda path: path.write_text("[]")])
@@ -164,8 +167,8 @@ def test_an_unreadable_record_of_exits_is_a_fault(tmp_path: Path, damage: Callab
 def serve_tls(context: ssl.SSLContext, monkeypatch: pytest.MonkeyPatch) -> LocalServer:
     caddy = LocalServer(BaseHTTPRequestHandler)
     caddy._server.socket = context.wrap_socket(caddy._server.socket, server_side=True)
-    for name in ("PROXY_PORT", "PUBLIC_PORT"):
-        monkeypatch.setattr(layout, name, caddy._server.server_port)
+    monkeypatch.setattr(here, "PROXY_PORT", caddy._server.server_port)
+    monkeypatch.setattr(layout, "PUBLIC_PORT", caddy._server.server_port)
     return caddy
 
 
@@ -180,7 +183,7 @@ def test_certificates(
     end = datetime.now(UTC) + timedelta(left)
     builder = x509.CertificateBuilder(name, name, key.public_key(), 1)
     certificate = builder.not_valid_before(end - timedelta(days)).not_valid_after(end).sign(key, None)
-    context, path = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), layout.CURRENT / "pem"
+    context, path = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), here.CURRENT / "pem"
     path.write_bytes(
         key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()) + certificate.public_bytes(Encoding.PEM)
     )
@@ -191,7 +194,7 @@ def test_certificates(
 
 
 def test_missing_certificate(reporter: Reporter, reports: Reports, monkeypatch: pytest.MonkeyPatch) -> None:
-    layout.PUBLIC_CADDYFILE.write_text("https://a.test {")
+    here.PUBLIC_SUMMARY.write_text("https://a.test {")
     with serve_tls(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), monkeypatch):
         reporter.report_caddy()
     assert [problem.message for problem in reports.problems()] == ["Caddy has no certificate for a.test."]
@@ -200,7 +203,7 @@ def test_missing_certificate(reporter: Reporter, reports: Reports, monkeypatch: 
 def test_stopped_caddy(reporter: Reporter, reports: Reports, monkeypatch: pytest.MonkeyPatch) -> None:
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
-        monkeypatch.setattr(layout, "PROXY_PORT", closed.getsockname()[1])
+        monkeypatch.setattr(here, "PROXY_PORT", closed.getsockname()[1])
         reporter.report_caddy()
     assert ids(reports) == ["caddy-down"]
 
@@ -221,33 +224,33 @@ def test_balancers_keep_a_machine_whose_requests_wait(
     clock = Mock(return_value=1)
     monkeypatch.setattr("litefs_django.deploy.on_machine.reporter.time", Mock(monotonic=clock))
     for state in states.split():
-        reporter.set_server(cast(ServerState, state), layout.CURRENT, is_held=True)
+        reporter.set_server(cast(ServerState, state), here.CURRENT, is_held=True)
         reporter.report_server()
     clock.return_value += seconds
     reporter.report_server()
-    assert layout.PAUSED.exists() == is_paused
+    assert here.PAUSED.exists() == is_paused
 
 
 def test_a_long_pause_lasts_as_long_as_its_deploy(reporter: Reporter, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Mock(return_value=1)
     monkeypatch.setattr("litefs_django.deploy.on_machine.reporter.time", Mock(monotonic=clock))
-    layout.LOCK_TOKEN.touch()
-    reporter.set_server("held", layout.CURRENT, is_held=True)
-    assert layout.PAUSED.exists()
+    here.LOCK_TOKEN.touch()
+    reporter.set_server("held", here.CURRENT, is_held=True)
+    assert here.PAUSED.exists()
     clock.return_value += 600
     reporter.report_server()
-    assert layout.PAUSED.exists()
-    layout.LOCK_TOKEN.unlink()
+    assert here.PAUSED.exists()
+    here.LOCK_TOKEN.unlink()
     reporter.report_server()
-    assert not layout.PAUSED.exists()
+    assert not here.PAUSED.exists()
 
 
 @pytest.mark.parametrize(("marker", "has_server", "starts"), [("2", True, 0), ("1", True, 1), ("2", False, 1)])
 def test_a_migrated_replica_skips_litefs_migrate(
     marker: str, has_server: bool, starts: int, reporter: Reporter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    layout.GENERATION.write_text("2")
-    layout.MIGRATED.write_text(marker)
+    here.GENERATION.write_text("2")
+    here.MIGRATED.write_text(marker)
     runner = server.ServerRunner(Mock(newest=1), reporter, Mock(), Mock(), Mock(), Mock())
     popen = Mock(return_value=Mock(returncode=0))
     monkeypatch.setattr("subprocess.Popen", popen)

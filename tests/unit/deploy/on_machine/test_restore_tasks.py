@@ -9,10 +9,10 @@ import pytest
 from django.db import DatabaseError
 from django.db.migrations.recorder import MigrationRecorder
 
-from litefs_django.deploy import layout
 from litefs_django.deploy.common.intent import Intent
 from litefs_django.deploy.common.kept_copy import DAILY, copy_name
 from litefs_django.deploy.on_machine import restore_tasks
+from litefs_django.deploy.this_site import here
 from litefs_django.system import waiting
 
 
@@ -37,10 +37,10 @@ def test_an_import_follows_the_second_of_its_undo(
     clock = Mock(time=Mock(return_value=100), monotonic=lambda: 0)
     clock.sleep = lambda seconds: clock.time.configure_mock(return_value=101)
     imports = []
-    monkeypatch.setattr(layout, "INTENT", tmp_path / "intent.json")
-    layout.INTENT.write_text(Intent(target="a", moment=moment, undo_second=100).as_json())
+    monkeypatch.setattr(here, "INTENT", tmp_path / "intent.json")
+    here.INTENT.write_text(Intent(target="a", moment=moment, undo_second=100).as_json())
     for module in (restore_tasks, waiting):
         monkeypatch.setattr(module, "time", clock)
     monkeypatch.setattr(restore_tasks, "call_command", lambda *words, **_: imports.append((words[2], clock.time())))
     restore_tasks.import_restored(["/mount/a", "/mount/b"])
-    assert imports == [(layout.RESTORED / "a", earliest), (layout.RESTORED / "b", earliest)]
+    assert imports == [(here.RESTORED / "a", earliest), (here.RESTORED / "b", earliest)]

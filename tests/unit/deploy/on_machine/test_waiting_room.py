@@ -13,9 +13,9 @@ from unittest.mock import Mock
 import pytest
 
 from litefs_django.cluster.peers.applications import MUST_WAIT
-from litefs_django.deploy import layout
 from litefs_django.deploy.on_machine import waiting_room
 from litefs_django.deploy.on_machine.waiting_room import WaitingRoom
+from litefs_django.deploy.this_site import here
 from litefs_django.forwarding.wire.signing import HOP
 from litefs_django.ipc import overload
 from litefs_django.system import unix_socket
@@ -192,7 +192,7 @@ def test_a_page_that_has_begun_gets_a_first_byte(room: WaitingRoom, directory: P
 def test_health_checks_need_no_reader(
     room: WaitingRoom, send: Send, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_paused: bool, serving: int
 ) -> None:
-    monkeypatch.setattr(layout, "PAUSED", tmp_path if is_paused else tmp_path / "missing")
+    monkeypatch.setattr(here, "PAUSED", tmp_path if is_paused else tmp_path / "missing")
     room.reader = None
     assert send("/litefs/serving?lag=10s", None).result()[0] == serving
     assert send("/litefs/readiness/", None).result()[0] == 503

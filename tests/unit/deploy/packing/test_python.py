@@ -171,7 +171,8 @@ def test_a_wrong_version_is_the_only_refusal(checkout: Checkout) -> None:
 
 def install(release: Path, python: PythonBuild, sent: Path) -> subprocess.CompletedProcess[str]:
     """Run templates/install-python. The site's user sends this file as uv."""
-    values = {"python": python, "python_variables": VARIABLES, "layout": {"PYTHONS": release / "pythons"}}
+    layout = {"PYTHONS": release / "pythons", "ENVIRONMENT": release / "environment"}
+    values = {"python": python, "python_variables": VARIABLES, "layout": layout}
     environment = "export UV_PYTHON_INSTALL_MIRROR='a b' LD_PRELOAD=own PATH=own name=HOME"
     script = render(release, "install-python", values)
     write(release, {"install-python": script, "environment": environment, "run": f"#!/bin/sh\ncat {sent}"})

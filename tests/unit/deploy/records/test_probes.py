@@ -11,6 +11,7 @@ from litefs_django.cluster.peers.certificates import issue_for_https
 from litefs_django.deploy import layout
 from litefs_django.deploy.records import probes
 from litefs_django.deploy.records.plan import Verdict
+from litefs_django.deploy.this_site import here
 from tests.support.local_server import LocalServer
 
 _, DOWN, UNSURE, PASSING, STEADY = Verdict
@@ -61,7 +62,7 @@ def clock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Mock]:
     server._server.socket = context.wrap_socket(server._server.socket, server_side=True)
     vars(server._server)["handle_error"] = Mock()  # a check of the certificate sends no request
     monkeypatch.setattr(layout, "PUBLIC_PORT", server._server.server_port)
-    monkeypatch.setattr(layout, "PUBLIC_CADDYFILE", tmp_path / "Caddyfile")
+    monkeypatch.setattr(here, "PUBLIC_SUMMARY", tmp_path / "Caddyfile")
     monkeypatch.setattr(probes, "time", Mock(monotonic=Mock(return_value=0)))
     probes._public_context.cache_clear()
     with server:
@@ -82,7 +83,7 @@ def view_after(prober: probes.Prober, clock: Mock, seconds: int) -> dict[str, di
 def test_certificates(
     clock: Mock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, tls: str, is_trusted: bool, passes: bool
 ) -> None:
-    layout.PUBLIC_CADDYFILE.write_text(tls)
+    here.PUBLIC_SUMMARY.write_text(tls)
     (tmp_path / "root.pem").write_text(IDENTITY.authorities if is_trusted else "")
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "root.pem"))
     view = view_after(probes.Prober(["without.test", "a.test"], [UP, CLOSED]), clock, 20)
@@ -90,7 +91,7 @@ def test_certificates(
 
 
 def test_no_machine_is_blamed_while_all_fail(clock: Mock, monkeypatch: pytest.MonkeyPatch) -> None:
-    layout.PUBLIC_CADDYFILE.write_text("own")
+    here.PUBLIC_SUMMARY.write_text("own")
     prober = probes.Prober(["a.test"], [UP, CLOSED])
     with monkeypatch.context() as patch:
         patch.setattr(Site, "status", 503)

@@ -8,13 +8,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from litefs_django.deploy import layout
 from litefs_django.deploy.errors import ProviderError
 from litefs_django.deploy.on_machine import dns_link
 from litefs_django.deploy.records import name_servers, service, upkeep
 from litefs_django.deploy.records.files import Briefing, Config, State, may_change
 from litefs_django.deploy.records.plan import Record, Verdict
 from litefs_django.deploy.records.request import Listing
+from litefs_django.deploy.this_site import here
 from litefs_django.health.supervisor_status import SupervisorStatus
 
 A, B = "192.0.2.1", "192.0.2.2"
@@ -67,9 +67,9 @@ def bench(monkeypatch: pytest.MonkeyPatch) -> Bench:
 
 @pytest.fixture
 def _files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(layout, "DNS_PROGRAM", tmp_path / "programs/current")
+    monkeypatch.setattr(here, "DNS_PROGRAM", tmp_path / "programs/current")
     for name in ("DNS_STATE", "DNS_BRIEFING"):
-        monkeypatch.setattr(layout, name, tmp_path / name)
+        monkeypatch.setattr(here, name, tmp_path / name)
 
 
 @pytest.mark.slow
@@ -146,24 +146,24 @@ def test_a_failing_provider(bench: Bench, retry_after: int, times: list[int]) ->
 
 @pytest.mark.usefixtures("_files")
 def test_problems_reach_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    own, link = service.Service(CONFIG), dns_link.DnsLink(Mock(others=[], run_path=layout.DNS_STATE.parent))
+    own, link = service.Service(CONFIG), dns_link.DnsLink(Mock(others=[], run_path=here.DNS_STATE.parent))
     link._config.name = "a"
     assert link.update() == []
-    layout.DNS_PROGRAM.parent.mkdir()
+    here.DNS_PROGRAM.parent.mkdir()
     Briefing(expires=time.monotonic() + 99, may_change=True, views={"b": {"a.test": {A: Verdict.DOWN}}}).write_to(
-        layout.DNS_BRIEFING
+        here.DNS_BRIEFING
     )
     monkeypatch.setattr(upkeep, "request", Mock(side_effect=ProviderError("expired")))
     own.judge()
     own.keep_records()
-    (state := own.judge()).write_to(layout.DNS_STATE)
+    (state := own.judge()).write_to(here.DNS_STATE)
     assert [(each.id, each.message) for each in link.update()] == [
         ("dns-fails", "Cannot read or change the records of a.test at p: expired."),
         ("address-down", "192.0.2.1 does not serve a.test to visitors."),
     ]
     assert not may_change()  # the supervisor does not answer
 
-    replace(state, expires=time.monotonic()).write_to(layout.DNS_STATE)
+    replace(state, expires=time.monotonic()).write_to(here.DNS_STATE)
     assert link.update() == []
     monkeypatch.setattr(dns_link, "_RESTART_TIME", 0)
     assert [each.message for each in link.update()] == ["litefs-site-dns.service is not running."]
@@ -171,10 +171,10 @@ def test_problems_reach_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("_files")
 def test_a_machine_without_the_service(monkeypatch: pytest.MonkeyPatch) -> None:
-    link = dns_link.DnsLink(Mock(others=[], run_path=layout.DNS_STATE.parent))
+    link = dns_link.DnsLink(Mock(others=[], run_path=here.DNS_STATE.parent))
     monkeypatch.setattr(dns_link, "_RESTART_TIME", 0)
     assert link.update() == []
-    layout.DNS_PROGRAM.parent.mkdir()
+    here.DNS_PROGRAM.parent.mkdir()
     assert [each.id for each in link.update()] == ["dns-fails"]
 
 
@@ -182,7 +182,7 @@ def test_a_machine_without_the_service(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(("is_primary", "ids"), [(True, ["dns-fails"]), (False, [])])
 def test_no_address_serves(bench: Bench, is_primary: bool, ids: list[str]) -> None:
     own = service.Service(CONFIG)
-    Briefing(expires=time.monotonic() + 99, may_change=is_primary, views={}).write_to(layout.DNS_BRIEFING)
+    Briefing(expires=time.monotonic() + 99, may_change=is_primary, views={}).write_to(here.DNS_BRIEFING)
     assert own.judge().problems == []
     bench.now = 121
     assert [each.id for each in own.judge().problems] == ids
@@ -192,7 +192,7 @@ def test_no_address_serves(bench: Bench, is_primary: bool, ids: list[str]) -> No
 @pytest.mark.parametrize(("left", "expected"), [(99, True), (0, False)])
 def test_the_permit_expires(left: int, expected: bool) -> None:
     assert not may_change()
-    Briefing(expires=time.monotonic() + left, may_change=True, views={}).write_to(layout.DNS_BRIEFING)
+    Briefing(expires=time.monotonic() + left, may_change=True, views={}).write_to(here.DNS_BRIEFING)
     assert may_change() == expected
 
 

@@ -135,7 +135,9 @@ def test_the_service_gets_the_version_of_the_release(provider: Mock, tmp_path: P
     call = cluster.machines[0].change.call_args_list[0].args
     script = (ROOT / "litefs_django/deploy/as_root/machine.sh").read_text()
     (function,) = re.findall(r"(?ms)^install_dns\(\).*?^}", script)
-    fakes = "".join(f'{name}() {{ echo "$@"; }}\n' for name in ("id", "install", "quietly", "rm", "sync", "touch"))
+    fakes = "".join(
+        f'{name}() {{ echo "$@"; }}\n' for name in ("exclusively", "install", "quietly", "rm", "sync", "touch")
+    )
     places = dict.fromkeys(("CONFIG", "DNS", "SITE"), str(tmp_path))
     output = subprocess.check_output(["bash", "-c", f'{fakes}{function}\n"$@"', "-", *call], env=places, text=True)
     assert f" {wheel}[dns] dns-lexicon[" in output

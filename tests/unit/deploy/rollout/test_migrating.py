@@ -8,12 +8,13 @@ from unittest.mock import Mock
 
 import pytest
 
-from litefs_django.deploy import layout
 from litefs_django.deploy.console import Console
 from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.layout import SiteLayout
 from litefs_django.deploy.machines.facts import Facts
 from litefs_django.deploy.on_machine import rehearsal
 from litefs_django.deploy.rollout import rollback, trying
+from litefs_django.deploy.this_site import here
 
 FOUND = {"names": ["a.0002"], "aliases": ["default"], "obstacles": [], "flaws": {}, "are_additions": False}
 FIGURES = {"is_measured": True, "seconds": 1.0, "pause": 9.5, "lock": 1.0, "space": 1 << 30}
@@ -35,7 +36,8 @@ def rehearse(
     console.step.return_value = Mock(__enter__=Mock(), __exit__=Mock(return_value=False))
     cluster = Mock(running=[machine], each=lambda function, *more, **options: {machine: function(machine)})
     cluster.wait_for_primary.return_value = machine
-    migrations = trying.rehearse(cluster, console, Mock(), keeps_serving=keeps_serving)
+    cluster.layout = SiteLayout()
+    migrations = trying.rehearse(cluster, console, Mock(id="b"), keeps_serving=keeps_serving)
     return (
         migrations and migrations.needs_hold,
         console.confirm.called,
@@ -74,10 +76,10 @@ def test_a_long_hold_names_the_setting(options: dict[str, Any], advises: bool) -
 
 
 def test_a_hold_without_a_reader_is_shorter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(layout, "RUN", tmp_path)
-    monkeypatch.setattr(layout, "CURRENT", tmp_path / "a")
+    monkeypatch.setattr(here, "RUN", tmp_path)
+    monkeypatch.setattr(here, "CURRENT", tmp_path / "a")
     without_reader = rehearsal._restart_seconds(1, is_preloaded=False)
-    layout.reads_marker(layout.CURRENT).touch()
+    here.reads_marker(here.CURRENT).touch()
     assert without_reader < rehearsal._restart_seconds(1, is_preloaded=False)
 
 

@@ -59,7 +59,7 @@ def test_only_a_promotion_that_keeps_failing_is_reported(gets_primary: bool, mon
 
 def restoring(states: list[str], restarts: str) -> Mock:
     """Return a machine with these results of `await_server`, and one digit of NRestarts for each."""
-    answers = {"await_server": iter(states), "systemctl": iter(restarts), "recent_log": iter(states)}
+    answers = {"await_server": iter(states), "count_restarts": iter(restarts), "recent_log": iter(states)}
     return Mock(is_witness=False, ask=lambda function, *arguments: next(answers[function]))
 
 
@@ -168,7 +168,7 @@ def test_an_overload_does_not_fail_a_deploy(monkeypatch: pytest.MonkeyPatch) -> 
 
 def test_the_last_visit_waits_until_caddy_has_left_the_old_server(monkeypatch: pytest.MonkeyPatch) -> None:
     caddyfile = (ROOT / "litefs_django/deploy/templates/Caddyfile").read_text()
-    milliseconds = re.findall(r"keepalive (\d+)ms", caddyfile.partition("(to_server)")[2])[0]
+    milliseconds = re.findall(r"keepalive (\d+)ms", caddyfile.partition("(to_server")[2])[0]
     steps = MagicMock()
     steps.time.monotonic.return_value = 0
     steps.health.visit_site.return_value = Report([], [])

@@ -6,7 +6,6 @@ import subprocess
 import sys
 from dataclasses import replace
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 
@@ -19,9 +18,10 @@ REHEARSE = """
 import json, pathlib, shutil
 from django.core.management import call_command
 from litefs_django.deploy import layout
+from litefs_django.deploy.this_site import here
 from litefs_django.deploy.on_machine import isolated_site, rehearsal, tasks
 machine = pathlib.Path(settings.DATABASES["default"]["NAME"]).parent
-layout.EXPORTED, rehearsal._DIRECTORY = machine, machine.with_name("rehearsal")
+here.EXPORTED, rehearsal._DIRECTORY = machine, machine.with_name("rehearsal")
 isolated_site.IsolatedSite.find_flaws = lambda *arguments: {{"page": "was requested"}}
 call_command("migrate", {app}verbosity=0)
 print(json.dumps([tasks.database_files(), rehearsal.rehearse_exported("", "site.test", "/")]))
@@ -49,7 +49,7 @@ def test_the_keys_of_a_release(tmp_path: Path, fallbacks: list[str]) -> None:
         variables = os.environ | {"DJANGO_SETTINGS_MODULE": "site_settings"}
         return subprocess.check_output(command, cwd=tmp_path, env=variables, text=True)
 
-    assert read_keys(Mock(ask=ask), "a") == [key, *fallbacks]
+    assert read_keys(ask, "a") == [key, *fallbacks]
 
 
 def test_a_stopped_litefs_run_is_not_too_old() -> None:

@@ -68,9 +68,9 @@ def test_the_question_about_written_files(tmp_path: Path) -> None:
 def test_the_question_about_a_directory_that_is_no_longer_listed(tmp_path: Path) -> None:
     console = Disks(Disk(tmp_path / "web1", tmp_path / "state")).console
     deployed = Mock(directories=["logs", "data/a"])
-    written_files.check_unlisted(console, deployed, Mock(directories=["logs"], shared={"data": "data"}))
+    written_files.check_unlisted(Mock(), console, deployed, Mock(directories=["logs"], shared={"data": "data"}))
     with pytest.raises(DeployError, match="no longer has data/a, so"):
-        written_files.check_unlisted(console, deployed, Mock(directories=["logs", "data/a/b"], shared={}))
+        written_files.check_unlisted(Mock(), console, deployed, Mock(directories=["logs", "data/a/b"], shared={}))
 
 
 def test_other_files_are_not_copied_as_uploads(tmp_path: Path) -> None:
