@@ -1,4 +1,4 @@
-"""The layout of the site to which this process belongs. Code on the owner's computer takes it from the settings."""
+"""The layout of this process's site. Code on the owner's computer takes it from the settings."""
 
 import os
 

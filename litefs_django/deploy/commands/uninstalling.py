@@ -20,7 +20,7 @@ def uninstall(deployment: Deployment, /, *, delete_data: bool, **options: object
             console.note(str(error))
         if delete_data:
             console.confirm_loss(
-                f"This deletes the databases, the uploads, the copies and the secrets of {domain} on "
+                f"The command deletes the databases, the uploads, the copies and the secrets of {domain} on "
                 f"{names(machines)}. A backup elsewhere stays. `{console.command('download', 'DIRECTORY')}` gets the "
                 "data while the site runs.\nDelete them"
             )

@@ -1,4 +1,4 @@
-"""What a further deployment, such as staging, takes from production's settings at its first deploy."""
+"""The settings that a further deployment, such as staging, takes from production at its first deploy."""
 
 import json
 from collections.abc import Mapping

@@ -1,4 +1,4 @@
-"""What an earlier release means for the site's secrets (DESIGN.md, "Secrets")."""
+"""Compares an earlier release with the site's present secrets (DESIGN.md, "Secrets")."""
 
 from dataclasses import dataclass
 from pathlib import Path
