@@ -54,7 +54,7 @@ place_caddyfiles() {
 check_caddyfiles() {
     local copy=$DEPLOY/caddy marker=$DEPLOY/caddy_differs
     rm -rf "$copy" "$marker"
-    cp --archive /etc/caddy/. "$copy"
+    cp --archive "$(readlink -f /etc/caddy)" "$copy" # the cp of uutils fails with "/etc/caddy/."
     place_caddyfiles "$1" "$copy" "$marker"
     update "$SITE/releases/$1/$(node_name)/public.Caddyfile" "$copy/${PUBLIC##*/}" "$marker" -m 640 -g caddy
     [ ! -e "$marker" ] || HOME=/var/lib/caddy quietly as_caddy caddy validate --config "$copy/Caddyfile"
