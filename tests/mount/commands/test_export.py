@@ -314,7 +314,7 @@ def test_no_litefs(filled: Cluster, out: Path) -> None:
 DOWNLOAD = """
 import pathlib
 from litefs_django.deploy.on_machine import copies
-copies.layout.DOWNLOAD = pathlib.Path({directory!r})
+copies.here.DOWNLOAD = pathlib.Path({directory!r})
 copies.copy_all()
 """
 
@@ -358,10 +358,11 @@ def test_copies_of_one_moment_lock_the_shared_directories_last(node: Node, out: 
 KEEPING = """
 import pathlib
 from litefs_django.cluster.peers import peers
+from litefs_django.deploy import layout
 from litefs_django.deploy.on_machine import keeping
 peers.Peers.client = lambda self, name: peers.LiteFSClient({url!r}, 30)
-keeping.layout.COPIES = pathlib.Path({directory!r})
-keeping.layout.SPARE_SPACE = 0
+keeping.here.COPIES = pathlib.Path({directory!r})
+layout.SPARE_SPACE = 0
 """
 KEEP = KEEPING + "print(keeping.keep_daily())"
 

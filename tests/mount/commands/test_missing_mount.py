@@ -6,8 +6,8 @@ import pytest
 from django.test import override_settings
 
 from litefs_django.data.copying import database_size
-from litefs_django.deploy import layout
 from litefs_django.deploy.on_machine import copies
+from litefs_django.deploy.this_site import here
 from litefs_django.litefs.mount import LiteFSMount
 from litefs_django.system.errors import MountError
 from tests.support.commands import fail
@@ -48,7 +48,7 @@ def test_a_download_does_not_omit_a_tenant(node: Node, tmp_path: Path, monkeypat
         return []
 
     make_file(node.database(TENANT), "a")
-    monkeypatch.setattr(layout, "DOWNLOAD", tmp_path / "download")
+    monkeypatch.setattr(here, "DOWNLOAD", tmp_path / "download")
     monkeypatch.setattr(copies, "export", stop_after_the_aliases)
     with override_settings(LITEFS=node.litefs), pytest.raises(MountError, match="not mounted"):
         copies.copy_all()

@@ -24,7 +24,7 @@ ODD = "-Müller & Söhne #1 100%25+?[*].db"
 RESTORE_COPIES = """
 import json, pathlib
 from litefs_django.deploy.on_machine import restore_tasks
-restore_tasks.layout.RESTORED = pathlib.Path({directory!r})
+restore_tasks.here.RESTORED = pathlib.Path({directory!r})
 print(json.dumps(restore_tasks.restore_copies({moment!r})))
 """
 

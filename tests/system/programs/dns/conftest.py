@@ -10,9 +10,9 @@ import dns.resolver
 import pytest
 import requests
 
-from litefs_django.deploy import layout
 from litefs_django.deploy.records import providers, session
 from litefs_django.deploy.records.files import Briefing, Config
+from litefs_django.deploy.this_site import here
 from tests.support import name_server
 from tests.support.local_server import LocalServer
 from tests.support.network import Network, network_problem
@@ -31,8 +31,8 @@ def _no_way_out() -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def _may_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(layout, "DNS_BRIEFING", tmp_path / "briefing")
-    Briefing(expires=time.monotonic() + 300, may_change=True, views={}).write_to(layout.DNS_BRIEFING)
+    monkeypatch.setattr(here, "DNS_BRIEFING", tmp_path / "briefing")
+    Briefing(expires=time.monotonic() + 300, may_change=True, views={}).write_to(here.DNS_BRIEFING)
 
 
 @pytest.fixture(autouse=True)

@@ -200,7 +200,7 @@ def test_only_tables_that_never_served_are_dropped(site: Checkout) -> None:
         {MIGRATE}
         connection.cursor().executescript("CREATE VIRTUAL TABLE s USING fts5(text); CREATE VIEW v AS SELECT 1; VACUUM")
         for name in ("manage.py", "missing"):
-            tasks.layout.GENERATION = pathlib.Path(name)
+            tasks.here.GENERATION = pathlib.Path(name)
             with contextlib.suppress(tasks.DeployError):
                 tasks.drop_tables()
             print(bool(connection.introspection.table_names(include_views=True)))
