@@ -12,6 +12,7 @@ import pytest
 from litefs_django.deploy.commands import undo
 from litefs_django.deploy.common.intent import Intent
 from litefs_django.deploy.common.task_results import read_result
+from litefs_django.deploy.layout import SiteLayout
 from tests.support.backups import add_names, wait_until_stored
 from tests.support.fixtures import MakeCluster
 from tests.support.node import DATABASE, Node
@@ -32,7 +33,8 @@ def describe(node: Node, second: int) -> str:
             return read_result(process.communicate(json.dumps(arguments))[0])
 
     intent = Intent(target="a", undo_second=second, databases=[DATABASE])
-    return undo.describe_undo(Mock(each=Mock(return_value={})), Mock(ask_task=run_task), intent, [])
+    cluster = Mock(each=Mock(return_value={}), layout=SiteLayout())
+    return undo.describe_undo(cluster, Mock(ask_task=run_task), intent, [])
 
 
 @pytest.mark.slow
