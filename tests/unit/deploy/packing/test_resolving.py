@@ -18,6 +18,7 @@ import pytest
 
 from litefs_django.deploy.commands.choosing_versions import _read_deployed
 from litefs_django.deploy.errors import DeployError
+from litefs_django.deploy.layout import SiteLayout
 from litefs_django.deploy.packing.pip_format import hashes_in, package_name, parse
 from litefs_django.deploy.packing.python_build import PythonBuild
 from litefs_django.deploy.packing.requirements import find_requirements
@@ -123,16 +124,16 @@ def test_versions_stay_until_an_update(site: Site) -> None:
 def test_a_release_without_a_pylock_keeps_its_installed_versions(site: Site) -> None:
     wheel(site.index, "pytest", metadata.version("pytest"))
     wheel(site.index, "pytest", 99)
-    machine = Mock()
+    machine = Mock(layout=SiteLayout(), ask=lambda *words: "")
     machine.call = lambda *words, **options: subprocess.check_output([sys.executable, *words[3:]])
-    site.result = Resolution(site.path, [], PYTHON, pylock=_read_deployed(machine, Mock(has_pylock=False)))
+    site.result = Resolution(site.path, [], PYTHON, pylock=_read_deployed(machine, Mock(id="a")))
     assert site.resolve("pytest")["pytest"] == f"pytest=={metadata.version('pytest')}"
     deployed = as_pylock([{"metadata": {"name": name, "version": "1"}} for name in ("PyTest", "unused")])
     assert site.result.replaced_among(deployed) == ["PyTest==1"]
     assert site.result.replaced_among(site.result.pylock) == []
     machine.call = Mock(return_value=b"")
     with pytest.raises(Unresolved, match="add --update-requirements"):
-        _read_deployed(machine, Mock(has_pylock=False))
+        _read_deployed(machine, Mock(id="a"))
 
 
 def test_mixed_processors_get_the_same_versions(site: Site) -> None:
