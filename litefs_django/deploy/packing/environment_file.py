@@ -162,7 +162,7 @@ def create_environment_file(
 ) -> None:
     """Write a new file that git ignores, and only this user can read. Raise DeployError, or OSError if it exists."""
     text = "".join(as_line(name, value) for name, value in variables.items())
-    # Its older versions misread a quoted value that ends with a backslash.
+    # Older versions of python-dotenv misread a quoted value that ends with a backslash.
     if {entry.key: entry.value for entry in _parse(text)} != variables:
         raise DeployError("The installed python-dotenv would misread a value. Upgrade it. Nothing was written.")
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
